@@ -60,13 +60,13 @@ class SagaLostError(Exception):
 class ActiveCall:
     """A call that can be cancelled without ending its task, which may have other work."""
 
-    __slots__ = ("_cancelled", "effect", "key", "task")
+    __slots__ = ("_cancelled", "effect", "has_begun", "key", "task")
 
     def __init__(self, effect: Call, task: asyncio.Task[None] | None = None) -> None:
         self.effect = effect
         self.key = _key(effect)
         self.task = task
-        self._cancelled = False
+        self.has_begun = self._cancelled = False
 
     def cancel(self) -> None:
         self._cancelled = True
@@ -108,6 +108,7 @@ class Driver:
         self._deciding = False
         self._to_call: deque[Call] = deque()
         self._calls: dict[tuple[StepName, Direction], ActiveCall] = {}
+        self._cancelling: dict[ActiveCall, asyncio.Future[None]] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so rehearsals repeat
         self._running: asyncio.Task[None] | None = None  # the task of `run`, while work remains
         self._idle: asyncio.Future[None] | None = None  # `run` waits on this while other tasks work
@@ -318,8 +319,14 @@ class Driver:
 
     def _cancel_closed_calls(self) -> None:
         for key in [key for key in self._calls if not self._is_in_flight(*key)]:
-            self._calls.pop(key).cancel()
+            self._cancel(self._calls.pop(key))
         self._to_call = deque(effect for effect in self._to_call if self._is_in_flight(*_key(effect)))
+
+    def _cancel(self, call: ActiveCall) -> None:
+        """S5: a cancellation takes a few turns of the event loop, and later calls wait for it."""
+        if call.has_begun:
+            self._cancelling[call] = asyncio.get_running_loop().create_future()
+        call.cancel()
 
     def _is_in_flight(self, step: StepName, direction: Direction) -> bool:
         intent = self._saga.intent(step, direction)
@@ -356,7 +363,7 @@ class Driver:
             case CancelCall():
                 call = self._calls.pop((effect.step, effect.direction), None)
                 if call is not None:
-                    call.cancel()
+                    self._cancel(call)
             case IgnoreLateAnswer():
                 self._context.telemetry.late_answer(self._saga)
             case _:
@@ -392,7 +399,10 @@ class Driver:
         """Make one attempt and queue its result, unless it is cancelled."""
         effect, context, admission = call.effect, self._context, self._admission
         token, interrupted, name = context.pauses.enter(), False, ""
+        call.has_begun = True
         try:
+            if self._cancelling:
+                await asyncio.wait(self._cancelling.values())
             if not context.lease.holds:
                 await context.lease.held()
             intent, now = self._saga.intent(*call.key), context.clock.now()
@@ -419,6 +429,8 @@ class Driver:
             answer = Answer(outcome=Outcome.UNKNOWN, message="internal coordinator error during the call")
         finally:
             interrupted |= context.pauses.exit(token)
+            if (cancelled := self._cancelling.pop(call, None)) is not None:
+                cancelled.set_result(None)
         self._calls.pop(call.key, None)
         at = admission.attempt_context(call.key, name, answer, interrupted=interrupted)
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
