@@ -15,7 +15,7 @@ _COUNTER_BITS = 18
 """UUIDv7s within one millisecond count up by random steps. The top random bit starts at 0 to prevent overflow."""
 
 
-_SLEW_RATE = 0.99
+_SLEW_US_PER_S = 990_000
 """Speed of `SystemClock` while it is ahead of the wall clock."""
 
 
@@ -28,16 +28,15 @@ class SystemClock:
     """
 
     def __init__(self) -> None:
-        self._anchor = (0, self.elapsed_s())
+        self._offset_us = 0  # the last reading less the slowed elapsed time; it never decreases
 
     def now(self) -> Instant:
-        anchor_us, anchor_s = self._anchor
+        offset_us = self._offset_us
         # Read the wall clock first. In the other order a pause between the reads would be counted twice.
-        wall_us, elapsed_s = time.time_ns() // 1_000, self.elapsed_s()
-        floor_us = anchor_us + int((elapsed_s - anchor_s) * _SLEW_RATE * 1e6)
-        if wall_us < floor_us:
-            return Instant(floor_us)
-        self._anchor = (wall_us, elapsed_s)
+        wall_us, slowed_us = time.time_ns() // 1_000, int(time.clock_gettime(_ELAPSED_CLOCK) * _SLEW_US_PER_S)
+        if wall_us - slowed_us < offset_us:
+            return Instant(offset_us + slowed_us)
+        self._offset_us = wall_us - slowed_us
         return Instant(wall_us)
 
     def elapsed_s(self) -> float:

@@ -9,7 +9,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 MIN_MERGED = 32
-"""A map of up to this many entries has only one layer."""
+"""A map of up to this many entries has only one layer, and stores no positions."""
 
 _NONE: dict[Any, Any] = {}
 
@@ -32,6 +32,16 @@ class LayeredMap(Mapping[K, V]):
 
     def updated(self, changes: dict[K, V]) -> LayeredMap[K, V]:
         """Return a copy with entries replaced or appended."""
+        result = object.__new__(type(self))
+        recent = self._recent | changes
+        if not self._older:
+            result.size, result._recent_positions = len(recent), _NONE
+            if result.size <= MIN_MERGED:
+                result._older, result._older_positions, result._recent = _NONE, _NONE, recent
+            else:
+                positions = {key: at for at, key in enumerate(recent)}
+                result._older, result._older_positions, result._recent = recent, positions, _NONE
+            return result
         older, older_positions, positions, size = self._older, self._older_positions, self._recent_positions, self.size
         for key in changes:
             if key not in positions and key not in older:
@@ -39,10 +49,8 @@ class LayeredMap(Mapping[K, V]):
                     positions = positions.copy()
                 positions[key] = size
                 size += 1
-        recent = self._recent | changes
-        result = object.__new__(type(self))
         result.size = size
-        if size > MIN_MERGED and len(recent) ** 2 > 4 * len(older):
+        if len(recent) ** 2 > 4 * len(older):
             result._older, result._older_positions = older | recent, older_positions | positions
             result._recent = result._recent_positions = _NONE
         else:
@@ -60,7 +68,9 @@ class LayeredMap(Mapping[K, V]):
         return self._older.get(key) if found is None else found
 
     def position(self, key: K) -> int:
-        """Return how many keys were inserted before this one, or raise `KeyError`."""
+        """Return how many keys were inserted before this one, which must exist."""
+        if not self._older:
+            return [*self._recent].index(key)
         found = self._recent_positions.get(key)
         return self._older_positions[key] if found is None else found
 

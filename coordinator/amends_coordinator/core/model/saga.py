@@ -348,7 +348,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     def payload_bytes(self) -> int:
         """The size of the input, the output, and all requests and responses."""
         own = len(self.input) + len(self.output or b"")
-        if isinstance(self.intents, IndexedIntents):
+        if type(self.intents) is IndexedIntents:  # `isinstance` is slow for an abstract class
             return own + self.intents.payload_bytes
         return own + sum(len(intent.request) + len(intent.response or b"") for intent in self.intents)
 

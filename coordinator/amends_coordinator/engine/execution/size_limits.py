@@ -57,7 +57,8 @@ class SizeLimits:
         limit_bytes = self.payload_bytes
         if intent.direction is not ACTION or declared_name(intent.step) in definition.plan.forward_only:
             limit_bytes = max(MUST_SUCCEED_LIMIT_BYTES, 4 * limit_bytes)
-        size = definition.size_of(*intent.key)
+        is_small = saga.client is None and definition.largest_growth(saga.payload_bytes) <= UNMEASURED_BYTES
+        size = None if is_small else definition.size_of(*intent.key)
         if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
             least_bytes = size.request_bytes(saga, intent.step, measure=True)
             if least_bytes > limit_bytes:
@@ -84,9 +85,10 @@ class SizeLimits:
             definition: The saga's definition.
             built_bytes: The size of the decision's requests so far, including this one.
         """
-        if saga.state is not RUNNING or self._is_exempt(saga):
-            return
         stored_bytes = saga.payload_bytes + built_bytes
+        has_room = definition.largest_growth(stored_bytes) <= self.saga_bytes
+        if has_room or saga.state is not RUNNING or self._is_exempt(saga):
+            return
         # A client's steps were checked when it added them, and its commit must be accepted at the limit.
         if saga.client is not None or declared_name(action.step) in definition.plan.forward_only:
             problem = self._problem(0, stored_bytes)

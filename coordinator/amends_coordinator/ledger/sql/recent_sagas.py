@@ -49,7 +49,7 @@ class RecentSagas:
 
     def update(self, saga: Saga, version: int) -> None:
         """Add a version of a remembered saga. This does not extend its stay."""
-        if (versions := self._versions.get(saga.id)) is not None:
+        if len(saga.intents) >= MIN_INTENTS and (versions := self._versions.get(saga.id)) is not None:
             versions[version] = saga
             self._trim(versions)
 
