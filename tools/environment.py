@@ -45,7 +45,8 @@ def make(folder: Path, lock: Path, stamp: Path, *, project: bool) -> int:
     if not (folder / "bin" / "pip").exists():
         venv.EnvBuilder(with_pip=True, symlinks=True).create(folder)
     pip = [str(python), "-m", "pip", "--quiet", "--disable-pip-version-check", "install"]
-    steps = [[*pip, "--require-hashes", "--requirement", str(lock)]]
+    # A lock is complete. Without --no-deps, an older pip resolves a dependency that has extras to its newest version.
+    steps = [[*pip, "--require-hashes", "--no-deps", "--requirement", str(lock)]]
     if project:
         steps.append([*pip, "--no-deps", "--no-build-isolation", "--editable", str(CHECKOUT)])
     for step in steps:
