@@ -35,6 +35,8 @@ A lone saga takes {latency_postgres_vs_bare_1} times as long as its direct calls
 * Sagas that fail at the third step and compensate two: {ratio_compensated_vs_bare_64}. \
 Client-driven sagas: {ratio_client_driven_vs_bare_64}.
 * OTLP metrics with 1% of traces cost {telemetry_cost} of the throughput.
+* Async handlers that insert one row into PostgreSQL behind the barrier reach {ratio_barrier_vs_plain} of the \
+throughput of a plain transaction.
 """
 GROWTH = """`make bench-growth` ({method}; {machine}):
 
