@@ -35,7 +35,7 @@ async def measure(cases: Sequence[Case], *, cap_bytes: int = MEMORY_CAP_BYTES) -
         results.append(await run_case(case, cap_bytes=cap_bytes))
         print("\n".join(_report(case, results[-1], time.monotonic() - began_s)), flush=True)
     failed = sum(bool(result.failure) for result in results)
-    worst = max((growth for result in results for growth in result.growth().values()), default=0.0)
+    worst = max((result.worst_growth() for result in results), default=0.0)
     print(f"bench_limits: cases={len(results)} failed={failed} worst_growth={worst:.2f}")
     return not failed and worst <= GROWTH_LIMIT
 
@@ -43,9 +43,10 @@ async def measure(cases: Sequence[Case], *, cap_bytes: int = MEMORY_CAP_BYTES) -
 def _report(case: Case, result: Result, took_s: float) -> Iterator[str]:
     verdict = f"FAILED: {result.failure}" if result.failure else "ok"
     yield f"{case.name}: limit {case.limit:,}, peak {result.peak_bytes / 1e6:.0f} MB, {took_s:.0f} s, {verdict}"
-    for operation, growth in result.growth().items():
-        costs = ", ".join(f"{cpu_s * 1e6:,.1f} at {size:,}" for size, cpu_s in result.cpu_s[operation].items())
-        yield f"  {operation:<16} growth {growth:.2f}  CPU us per {case.unit}: {costs}"
+    for operation, median in result.medians().items():
+        costs = f"{median.tenth_s * 1e6:,.1f} at {case.tenth:,}, {median.limit_s * 1e6:,.1f} at {case.limit:,}"
+        rounds = " ".join(f"{each.growth:.2f}" for each in result.rounds[operation])
+        yield f"  {operation:<16} growth {median.growth:.2f}  CPU us per {case.unit}: {costs}; rounds: {rounds}"
     if result.past_cpu_s is not None:
         yield f"  {PAST:<16} {result.past_cpu_s * 1e3:,.0f} ms of CPU"
 
@@ -54,7 +55,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("patterns", nargs="*", metavar="CASE", help="names or patterns, such as 'fan_out*'")
     parser.add_argument("--list", action="store_true", help="print the names of the cases")
-    parser.add_argument("--rounds", type=int, help="replaces each case's number of rounds")
+    parser.add_argument("--rounds", type=int, help="replaces each case's least number of rounds")
     parser.add_argument("--cap-mib", type=int, default=MEMORY_CAP_BYTES >> 20, help="kills a coordinator above this")
     options, known = parser.parse_args(), all_cases()
     for pattern in options.patterns:

@@ -1,14 +1,14 @@
 """Runs one case of `make bench-limits` on new coordinator processes, and measures their CPU time and memory.
 
-After a warm-up, each round runs the case several times at a tenth of its limit and once at the limit. An operation's
-cost at a size is that of its cheapest round, because other load on the machine only adds CPU time.
+Other load on the machine changes the CPU time of the same work from one second to the next. A round therefore runs the
+case at a tenth of its limit both before and after the run at the limit, and compares only its own two costs. An
+operation's result is its median round. The cheapest round would favour the small size, whose short runs can avoid load.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import math
 import os
 import signal
 import tempfile
@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 import grpc
 
@@ -35,7 +36,10 @@ MEMORY_CAP_BYTES = 512 << 20
 MEMORY_GOAL_BYTES = 400_000_000
 """A case fails above this peak, which leaves room for the node's other sagas."""
 SAMPLE_INTERVAL_S = 0.02
-CASE_TIMEOUT_S = 300
+RUN_TIMEOUT_S = 300
+DOUBTFUL_GROWTH = 1.25
+"""Noise could have moved a higher growth to either side of its limit, so the case gets `EXTRA_ROUNDS`."""
+EXTRA_ROUNDS = 2
 DEFAULT_CLIENT = [("grpc.max_receive_message_length", 4 << 20)]
 PAST = "past the limit"
 
@@ -50,8 +54,8 @@ class Case:
         unit: What the size counts, such as "item".
         run: Does the work at a size, checks its results, and wraps each operation in `Trial.measure`.
         past: Exceeds the limit, which it is given, and checks the refusal. None if nothing is refused.
-        rounds: How often both sizes are measured.
-        repeats: The runs at a tenth of the limit in each round.
+        rounds: How often both sizes are measured, at least. A short case needs several rounds.
+        repeats: The runs at a tenth of the limit in each round. Ten do as much work as the run at the limit.
         settings: Coordinator settings, named without `AMENDS_`.
         postgres: Whether the ledger is on PostgreSQL instead of SQLite.
         secure: Whether the ledger is encrypted, and callers have a token and get redacted responses.
@@ -63,26 +67,44 @@ class Case:
     unit: str
     run: Callable[[Trial, int], Awaitable[None]]
     past: Callable[[Trial, int], Awaitable[None]] | None = None
-    rounds: int = 2
-    repeats: int = 3
+    rounds: int = 1
+    repeats: int = 10
     settings: Mapping[str, str] = field(default_factory=dict)
     postgres: bool = False
     secure: bool = False
     above_idle: bool = False
 
+    @property
+    def tenth(self) -> int:
+        return max(1, self.limit // 10)
+
+
+class Round(NamedTuple):
+    """An operation's CPU time per unit at a tenth of the limit and at the limit."""
+
+    tenth_s: float
+    limit_s: float
+
+    @property
+    def growth(self) -> float:
+        return self.limit_s / self.tenth_s
+
 
 @dataclass(slots=True)
 class Result:
-    """What a case measured. `cpu_s` has each operation's CPU time per unit, by size."""
+    """What a case measured. `rounds` are listed by operation."""
 
-    cpu_s: dict[str, dict[int, float]] = field(default_factory=dict)
+    rounds: dict[str, list[Round]] = field(default_factory=dict)
     past_cpu_s: float | None = None
     peak_bytes: int = 0
     failure: str = ""
 
-    def growth(self) -> dict[str, float]:
-        """Return each operation's CPU time per unit at the limit, over that at a tenth of it."""
-        return {name: cost[max(cost)] / cost[min(cost)] for name, cost in self.cpu_s.items() if len(cost) == 2}
+    def medians(self) -> dict[str, Round]:
+        """Return each operation's round with the median growth. Of two middle rounds, the worse one counts."""
+        return {name: sorted(rows, key=lambda row: row.growth)[len(rows) // 2] for name, rows in self.rounds.items()}
+
+    def worst_growth(self) -> float:
+        return max((median.growth for median in self.medians().values()), default=0.0)
 
 
 class Trial:
@@ -177,9 +199,9 @@ async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
     async with _started(case, cap_bytes) as trial:
         idle_bytes = peak_rss_bytes(trial.node.process.pid) if case.above_idle else 0
         try:
-            async with asyncio.timeout(CASE_TIMEOUT_S), asyncio.TaskGroup() as tasks:
+            async with asyncio.TaskGroup() as tasks:
                 cap = tasks.create_task(trial.enforce_cap())
-                await _measure(case, trial, result)
+                await measure_rounds(case, trial, result)
                 cap.cancel()
         except* Exception as errors:  # noqa: BLE001 - the other cases still run
             result.failure = repr(errors.exceptions[0])[:500]
@@ -209,18 +231,32 @@ def _secure(trial: Trial) -> None:
     trial.settings = {**trial.settings, "ENCRYPTION_KEY_FILE": str(keys), "AUTH_FILE": str(principals)}
 
 
-async def _measure(case: Case, trial: Trial, result: Result) -> None:
-    tenth = max(1, case.limit // 10)
-    await case.run(trial, tenth)  # Imports, connections and caches would make the small size look expensive.
-    trial.take_costs()
+async def measure_rounds(case: Case, trial: Trial, result: Result) -> None:
+    """Add the rounds of a case to `result`, then try once past its limit."""
+    await _costs(case, trial, [case.tenth])  # Imports, connections and caches would make the small size look expensive.
     for _ in range(case.rounds):
-        for size, repeats in ((tenth, case.repeats), (case.limit, 1)):
-            for _ in range(repeats):
-                await case.run(trial, size)
-            for operation, cost_s in trial.take_costs().items():
-                costs = result.cpu_s.setdefault(operation, {})
-                costs[size] = min(cost_s, costs.get(size, math.inf))
+        await _add_round(case, trial, result)
+    for _ in range(EXTRA_ROUNDS if result.worst_growth() > DOUBTFUL_GROWTH else 0):
+        await _add_round(case, trial, result)
     if case.past is not None:
         with trial.measure(PAST, 1):
-            await case.past(trial, case.limit)
+            await asyncio.wait_for(case.past(trial, case.limit), RUN_TIMEOUT_S)
         result.past_cpu_s = trial.take_costs()[PAST]
+
+
+async def _add_round(case: Case, trial: Trial, result: Result) -> None:
+    later_count = case.repeats // 2
+    earlier_count = case.repeats - later_count
+    earlier = await _costs(case, trial, [case.tenth] * earlier_count)
+    at_limit = await _costs(case, trial, [case.limit])
+    later = await _costs(case, trial, [case.tenth] * later_count)
+    for operation, limit_s in at_limit.items():
+        tenth_s = (earlier[operation] * earlier_count + later.get(operation, 0.0) * later_count) / case.repeats
+        result.rounds.setdefault(operation, []).append(Round(tenth_s, limit_s))
+
+
+async def _costs(case: Case, trial: Trial, sizes: list[int]) -> dict[str, float]:
+    for size in sizes:
+        async with asyncio.timeout(RUN_TIMEOUT_S):
+            await case.run(trial, size)
+    return trial.take_costs()

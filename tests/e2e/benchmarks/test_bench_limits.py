@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
 
 from benchmarks import bench_limits
-from benchmarks.limits.harness import Result, run_case
+from benchmarks.limits.harness import Case, Result, measure_rounds, run_case
 
 
 def case_named(name):
@@ -28,5 +31,21 @@ async def test_a_coordinator_above_the_memory_cap_fails_its_case():
     assert result.peak_bytes > 32 << 20
 
 
-def test_growth_compares_the_cost_per_unit():
-    assert Result(cpu_s={"run": {100: 2.0, 1_000: 5.0}, "unfinished": {100: 1.0}}).growth() == {"run": 2.5}
+@pytest.mark.parametrize(
+    ("costs_s", "growth"),
+    [
+        pytest.param([1, 2, 3], 1.0, id="a flat operation while the machine slows down"),
+        pytest.param([1, 3, 1, 1, 1, 1, 2, 2, 2], 1.0, id="a flat operation with a burst of load"),
+        pytest.param([1, 2, 1, 2, 2, 2, 1, 2, 1], 2.0, id="a growing operation that load hides once"),
+    ],
+)
+async def test_growth_is_the_median_of_rounds_that_surround_the_limit(costs_s, growth):
+    sizes, left_s = [], [100, *costs_s]
+
+    async def run(_trial, size):
+        sizes.append(size)
+
+    trial, result = SimpleNamespace(take_costs=lambda: {"run": left_s.pop(0)}), Result()
+    await measure_rounds(Case("scripted", 100, "item", run, repeats=2), trial, result)
+    assert result.worst_growth() == growth
+    assert sizes == [10, *[10, 100, 10] * (len(costs_s) // 3)]
