@@ -20,8 +20,8 @@ class SagaFailure:
     """The name of the participant's gRPC status code. Empty if no response caused the failure."""
     message: str
     """The error message."""
-    metadata: dict[str, str] = field(default_factory=dict[str, str], hash=False, repr=False)
-    """The participant's `ErrorInfo.metadata`, as set by `Rejected(metadata=...)`."""
+    metadata: dict[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
+    """The participant's `ErrorInfo.metadata`, as set by `Rejected(metadata=...)`. `==` and `hash` ignore it."""
 
     def __str__(self) -> str:
         where = f"step {self.step!r}: " if self.step else ""
@@ -56,8 +56,11 @@ class Committed(Generic[Out_co]):
     """Whether retention has removed the details. A saga with an output raises `OutputPurgedError` instead."""
     failed_steps: tuple[str, ...] = ()
     """The best-effort steps that failed. `SagaHandle.get` returns their errors. Empty if `purged`."""
-    unproven: bool = False
-    """Whether this outcome rests on an assumption that no participant confirmed. A step may have run twice."""
+    unproven: bool = field(default=False, compare=False)
+    """Whether this outcome rests on an assumption that no participant confirmed. A step may have run twice.
+
+    `==` and `hash` ignore it.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -203,7 +203,8 @@ async def test_committed_outcome_can_be_unproven(client: SagaClient, coordinator
     """Guards S3."""
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     await coordinator.end(ended(State.STATE_COMMITTED, unproven=True, purged=True))
-    assert await client.handle("trip", "trip-1").wait() == Committed("trip-1", None, purged=True, unproven=True)
+    end = await client.handle("trip", "trip-1").wait()
+    assert (end, end.unproven) == (Committed("trip-1", None, purged=True), True)
     with pytest.raises(OutputPurgedError) as caught:
         await handle.wait()
     assert caught.value.end.unproven
