@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import gc
-import logging
 import os
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from amends._client.loop_thread import is_spurious_wakeup
 from tests.support.postgres import NOT_TESTED, LedgerDatabases, PostgresServer, find_package
 from tests.support.processes import CHECKOUT
 
@@ -44,12 +42,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected = any(config.getoption(name, None) for name in ("markexpr", "keyword", "lf", "file_or_dir"))
     if config.getoption("skip_slow") and not selected:
         config.option.markexpr = "not slow"
-
-
-# After any test has used SyncSagaClient, its event loop shares grpc.aio with the loops of later tests.
-logging.getLogger("asyncio").addFilter(
-    lambda record: not (record.exc_info and is_spurious_wakeup(record.getMessage(), record.exc_info[1]))
-)
 
 
 @pytest.fixture(scope="session")

@@ -14,10 +14,11 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 from weakref import WeakSet
 
 from amends._failover import FailoverChannel
+from amends._poller import hide_spurious_wakeups
 from amends.errors import ClientClosedError
 
 T = TypeVar("T")
@@ -80,7 +81,7 @@ class LoopThread(Runner):
 
     def __init__(self) -> None:
         super().__init__(asyncio.SelectorEventLoop())
-        self._loop.set_exception_handler(_report_error)
+        hide_spurious_wakeups()
         self._thread = threading.Thread(target=self._loop.run_forever, name="amends-client", daemon=True)
         self._thread.start()
         self._resumed = threading.Event()
@@ -146,16 +147,6 @@ class _Process:
     def _in_child(self) -> None:
         self._lock = threading.RLock()
         self._broken |= self._polling_at_fork
-
-
-def is_spurious_wakeup(message: str, error: object) -> bool:
-    """`grpc.aio` wakes all its event loops through one socket. A loop that reads it second gets a harmless error."""
-    return isinstance(error, BlockingIOError) and "PollerCompletionQueue" in message
-
-
-def _report_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    if not is_spurious_wakeup(context["message"], context.get("exception")):
-        loop.default_exception_handler(context)
 
 
 def _grpc_is_polling() -> bool:

@@ -23,6 +23,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from amends._channel import AnyCredentials, Backoff, open_channel
 from amends._failover import FailoverChannel
+from amends._poller import hide_spurious_wakeups
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.services import files_of, read_servicer
@@ -173,6 +174,7 @@ class SyncAnnouncer:
     def start(self) -> None:
         """See `Announcer.start`."""
         if self._loop is None:
+            hide_spurious_wakeups()
             self._loop = asyncio.new_event_loop()
             # A daemon thread lets the program exit without stop(). The lease then expires.
             self._thread = threading.Thread(target=self._loop.run_forever, name="amends-announcer", daemon=True)
