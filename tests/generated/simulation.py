@@ -124,6 +124,7 @@ class Simulation:
                 await asyncio.sleep(incident.lost_s)
                 for kill in host.client_kills:  # a live client would rely on replies that the restore makes false
                     kill()
+                host.has_lost_writes = host.loses_writes
                 stopped_s = await self._rehearsal.restore(backup, incident.duration_s)
                 await release_restored(host, evidences, stopped_s, incident.amount_s)
             case "clock_step" | "clock_correction":

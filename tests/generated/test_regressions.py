@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends_coordinator.core import decide, guards
+from amends_coordinator.core import decide, guards, restore
 from amends_coordinator.engine.execution import requests
 from tests.generated.simulation import simulate
 from tests.support.generated.scenario import CallFault, Command, Incident, Run, Saga, Scenario, Step
@@ -61,6 +61,19 @@ RULES = {
         "healthy-rolled-back",
         Saga("s", (Step("a", protobuf=True),), runs=(Run(ending="detach"),)),
         Incident("restore", at_s=3),
+    ),
+    "must_pause": (
+        restore,
+        "duplicated",
+        Saga(
+            "s",
+            (
+                Step("a", behavior="reject"),
+                Step("b", "on_compensated", "none", behavior="reject", attempts="first", retry="one_attempt"),
+            ),
+            operator="retry",
+        ),
+        Incident("restore", at_s=0.8, duration_s=1, amount_s=20, lost_s=3),
     ),
     "clamp_future_times": (
         decide,

@@ -79,6 +79,14 @@ def _charge_pauses(intent, retry, answer, at):
     return budget.charge(intent, retry, answer, structs.replace(at, interrupted=False))
 
 
+def _doubt_if_running(saga, doubt=restore.with_doubt):
+    return doubt(saga) if saga.failure is None else saga
+
+
+def _has_work_due(saga):
+    return not saga.state.ended or saga.due_time is not None
+
+
 def _resume_without_correction(saga, _, at, resume=restore.resume_paused):
     return resume(saga, at.now, at)
 
@@ -96,6 +104,8 @@ WITHOUT = (
     Without("may_undo_unrecorded", _always, replace(ADDED, guarantee=Guarantee.BARRIER), "S4"),
     Without("row_is_in_doubt", _never, replace(ADDED, released=True), "S4"),
     Without("row_is_in_doubt", _never, Scenario(shape="C", lookup=False, rolls=True, released=True), "S4"),
+    Without("may_gain_barrier", _never, replace(ADDED, released=True, unannounced=True), "S4"),
+    Without("may_have_undone_nothing", _never, replace(ADDED, released=True, unannounced=True, rounds=2), "S4"),
     Without("may_have_missed_barrier", _never, replace(ADDED, shape="P"), "S6"),
     Without("seal_counts", _always, replace(ALONE, elsewhere=True), "S4"),
     Without("may_be_rejected", _always, Scenario(shape="R"), "S6"),
@@ -157,7 +167,14 @@ RESTORED = replace(OUTAGE, outages=False, restores=True)
 PLANTED = (
     (barrier, "mark_barrier_missing", lambda _, intent: intent, Scenario(shape="P", rolls=True), "S6"),
     (restore, "with_doubt", lambda saga: saga, replace(RESTORED, shape="C", aborts=True), "S3"),
-    (restore, "may_repeat_lost_call", _never, replace(RESTORED, shape="U-O", guarantee=NONE, outages=True), "S4"),
+    (restore, "with_doubt", _doubt_if_running, replace(RESTORED, shape="U-O", operator=True), "S4"),
+    (
+        restore,
+        "must_pause",
+        _has_work_due,
+        replace(RESTORED, shape="O", guarantee=NONE, follow_up=True, operator=True),
+        "S4",
+    ),
     (restore, "resume_paused", _resume_without_correction, replace(RESTORED, shape="W"), "S12"),
     (flow, "items_meet_an_outage", _never, replace(OUTAGE, shape="O3~/"), "L2"),
     (outages.RollbackOutages, "covers_fan_out", _never, replace(OUTAGE, shape="C-C2-O"), "L1"),

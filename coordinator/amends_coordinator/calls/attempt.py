@@ -16,7 +16,14 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 from amends._batching import StreamEndedError
 from amends_coordinator.calls.call_stream import CallStreams, unary_call
-from amends_coordinator.core.model.answer import ABORT_TRAILER, SEALED_TRAILER, WIRING_CODES, Answer, classify
+from amends_coordinator.core.model.answer import (
+    ABORT_TRAILER,
+    CHECKED_TRAILER,
+    SEALED_TRAILER,
+    WIRING_CODES,
+    Answer,
+    classify,
+)
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.core.text import clean_text
@@ -53,7 +60,7 @@ TRANSPORT_ERROR = re.compile(r"http2 header with status|unexpected HTTP status c
 `grpc-status`. The second phrase is grpc-go's, which a proxy written in Go relays."""
 
 
-async def send(
+async def send(  # noqa: PLR0913 - keyword-only options
     channel: grpc.aio.Channel,
     request: CallRequest,
     *,
@@ -63,6 +70,7 @@ async def send(
     secret: Sequence[tuple[str, str]] = (),
     streams: CallStreams | None = None,
     instance_id: str = "",
+    instances: tuple[str, ...] = (),
 ) -> Answer:
     """Make one attempt. Raises nothing except the cancellation of the calling task.
 
@@ -75,7 +83,12 @@ async def send(
         secret: extra headers for this participant. Their values are redacted from errors.
         streams: the channel's call streams. Without them the call is unary.
         instance_id: the instance to negotiate a stream with.
+        instances: short ids of the registered instances that may receive the call.
     """
+    if request.barrier.row_instances:
+        request = request._replace(
+            barrier=request.barrier._replace(row_in_doubt=request.barrier.doubts_row_at(instances))
+        )
     path, metadata = f"/{request.method}", _metadata(request, ledger_name, secret)
     started_s = asyncio.get_running_loop().time()
     try:
@@ -99,7 +112,7 @@ async def send(
         return _unknown("CANCELLED", "the channel was closed")
     except Exception as error:  # noqa: BLE001 - the port never raises
         return _local_failure(error, timeout_s, secret)
-    return _ok_answer(request, response, trailers, limit_bytes)
+    return _ok_answer(request, response, trailers, limit_bytes, instances)
 
 
 def _local_failure(error: Exception, timeout_s: float, secret: Sequence[tuple[str, str]]) -> Answer:
@@ -195,7 +208,11 @@ def _barrier_headers(terms: BarrierTerms) -> Iterator[tuple[str, str]]:
 
 
 def _ok_answer(
-    request: CallRequest, response: bytes | None, trailers: Iterable[tuple[str, str | bytes]], limit_bytes: int
+    request: CallRequest,
+    response: bytes | None,
+    trailers: Iterable[tuple[str, str | bytes]],
+    limit_bytes: int,
+    instances: tuple[str, ...],
 ) -> Answer:
     if response is None:  # a broken server sent OK without a complete message
         return _unknown("OK", "the status was OK, but the response is missing")
@@ -208,8 +225,16 @@ def _ok_answer(
         data = raw if isinstance(raw, bytes) else raw.encode()
         abort_reason = clean_text(data[:ABORT_REASON_LIMIT_BYTES].decode("utf-8", "replace"))
     unguarded = by_key.get(SEALED_TRAILER) == "0"
+    # A static participant is usually a plain gRPC server, so the missing trailer says nothing about it.
+    is_withheld = request.barrier.row_in_doubt and bool(instances) and CHECKED_TRAILER not in by_key
     return Answer(
-        outcome=Outcome.SUCCEEDED, status_code="OK", response=response, abort_reason=abort_reason, unguarded=unguarded
+        outcome=Outcome.SUCCEEDED,
+        status_code="OK",
+        response=response,
+        abort_reason=abort_reason,
+        unguarded=unguarded,
+        instances=instances,
+        row_withheld=is_withheld and request.participant == request.action_participant,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, send
 from amends_coordinator.calls.capacity import Capacity, Slot, WithdrawnError
@@ -70,7 +71,7 @@ class UnaryParticipants:
         service = request.method.partition("/")[0]
         if not request.participant:
             return self._no_participant(service)
-        instances = self._instances(service, request.participant)
+        instances = self._instances(service, request)
         if not instances:
             return _not_served(service, request.participant)
         latest_time = request.deadline_time
@@ -105,6 +106,7 @@ class UnaryParticipants:
                 secret=slot.connection.metadata,
                 streams=slot.connection.streams(self._limit_bytes) if may_stream else None,
                 instance_id=slot.instance.instance_id,
+                instances=self._receivers(service, slot.instance),
             )
         finally:
             self._capacity.release(slot.instance)
@@ -134,14 +136,24 @@ class UnaryParticipants:
             )
         return _not_sent(f"no participant announces {service}; start one (see `amends participant list`)")
 
-    def _instances(self, service: str, participant: str) -> Sequence[InstanceRow]:
-        """Return the instances that serve the service, in round-robin order."""
+    def _instances(self, service: str, request: CallRequest) -> Sequence[InstanceRow]:
+        """Return the instances that serve the service, in round-robin order or with those of the action first."""
+        participant = request.participant
         found = self._directory.instances(service=service, participant=participant)
         if len(found) < 2:
             return found
+        if request.attempt == 1 and (preferred := request.barrier.row_instances):
+            return sorted(found, key=lambda each: _short_id(each) not in preferred)
         turn = self._round_robin[service, participant] % len(found)
         self._round_robin[service, participant] += 1
         return (*found[turn:], *found[:turn])
+
+    def _receivers(self, service: str, instance: InstanceRow) -> tuple[str, ...]:
+        """Identify the processes at an instance's address: its replicas behind a load balancer, or its successor."""
+        if instance.connection is not None:
+            return ()
+        live = self._directory.instances(service=service, participant=instance.participant)
+        return tuple(_short_id(each) for each in live if each.address == instance.address) or (_short_id(instance),)
 
     def _not_reached(self, service: str, instances: Sequence[InstanceRow]) -> Answer:
         return _not_sent(self._channels.secret_error(instances) or _unreachable(service, instances))
@@ -168,7 +180,7 @@ class UnaryParticipants:
             bound_us = min(bound_us, request.saga_deadline_time - self._clock.now())
 
         def find() -> Slot | None:
-            instances = self._instances(service, request.participant)
+            instances = self._instances(service, request)
             if not instances:
                 raise _ServiceRemovedError
             return self._take_slot(instances)
@@ -184,6 +196,11 @@ class UnaryParticipants:
 
 class _ServiceRemovedError(Exception):
     """A participant stopped serving a service while a call waited for a slot at it."""
+
+
+def _short_id(instance: InstanceRow) -> str:
+    """The ledger stores these with actions, and an instance id has up to 128 characters."""
+    return f"{crc32(instance.instance_id.encode()):08x}"
 
 
 def _may_stream(request: CallRequest, instance: InstanceRow, instances: Sequence[InstanceRow]) -> bool:

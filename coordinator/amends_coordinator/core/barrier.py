@@ -7,6 +7,7 @@ A barrier knows only its rows, and the coordinator only the replies that arrived
   that is too old to do so refuses the call.
 * An action happened but has no row. Its compensation says so, and the barrier runs the undo or refuses. An older
   barrier would skip it, so wherever the row is in doubt it is told that another participant ran the action.
+  Nothing announces an undeclared barrier, but only a new process can add one. So the action records its instances.
 * A deployment added or removed the barrier after an unknown attempt. It then proves nothing about that attempt.
   The same holds for an attempt made while some instance lacked the declared barrier, which the attempt records.
 """
@@ -45,6 +46,7 @@ def barrier_terms(step: StepPlan, intent: Intent, action: Intent, *, barrier_add
         rejected_if=rejected_if,
         if_unrecorded=IfUnrecorded.UNDO if guards.may_undo_unrecorded(step, intent) else IfUnrecorded.REFUSE,
         row_in_doubt=guards.row_is_in_doubt(step, action, barrier_added),
+        row_instances=action.instances,
     )
 
 

@@ -80,12 +80,23 @@ def may_undo_unrecorded(step: StepPlan, compensation: Intent) -> bool:
 def row_is_in_doubt(step: StepPlan, action: Intent, barrier_added: bool) -> bool:
     """Whether a barrier may have no row for an action that happened, so that an older one must not look for it.
 
-    An older barrier then withholds the stored response. That costs nothing if the request carries all of it, so such a
-    compensation also allows for a barrier that was added without being declared.
+    An older barrier then withholds the stored response. If the action's instances are unknown, as at a static
+    participant, an undeclared barrier is doubted only if the request identifies the work without that response.
     """
-    if step.guarantee is Guarantee.BARRIER:
-        return barrier_added or action.barrier_missing or action.state is IntentState.RESOLVED
-    return barrier_added or step.call(Direction.COMPENSATION).carries_response
+    if barrier_added or action.barrier_missing or action.state is IntentState.RESOLVED:
+        return True
+    call = step.call(Direction.COMPENSATION)
+    return step.guarantee is not Guarantee.BARRIER and not action.instances and (call.needs_response or call.by_key)
+
+
+def may_gain_barrier(step: StepPlan) -> bool:
+    """Whether a deployment can add an undeclared barrier between the step's action and its compensation."""
+    return step.compensation is not None and step.guarantee is not Guarantee.BARRIER
+
+
+def may_have_undone_nothing(answer: Answer) -> bool:
+    """Whether a compensation's OK proves nothing, because its handler may need the action's stored response."""
+    return answer.row_withheld
 
 
 def may_have_missed_barrier(step: StepPlan, intent: Intent, action: Intent, at: EventContext) -> bool:

@@ -3,9 +3,9 @@
 The time between the backup and the release does not count against any timeout. Budgets need no correction, because they
 are charged per attempt. Idempotency windows keep running, because participants expire keys by their own clocks.
 
-A saga that was running at the backup may have ended either way in the lost time, so its outcome is unproven. So is
-that of a rollback whose lost calls can take effect twice. Two kinds of saga wait for an operator instead of
-rolling back, because the restore itself would be the cause:
+Every paused saga is unproven. One that was running may have ended either way in the lost time. In any other, an
+operator may have retried a call or done its work by hand, and no key deduplicates work by hand. Two kinds of saga wait
+for an operator instead of rolling back, because the restore itself would be the cause:
 
 * An action's outcome was unknown at the backup, and it cannot be repeated or looked up.
 * A client-driven saga is open, and its client may have committed and gone. A later request does not disprove that,
@@ -23,7 +23,7 @@ from amends_coordinator.core.client_driven import effect_deadline, idle_due_time
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import FORMAT
-from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReason, Direction, Guarantee, IntentState
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
@@ -34,6 +34,12 @@ CLIENT_MISSING = (
     "no client has ended the saga since the ledger was restored, and it may have committed after the backup;"
     " check the participants' records, then resume and commit the saga, or abort it"
 )
+
+
+def must_pause(saga: Saga) -> bool:
+    """Whether a restored saga can still make a call. A compensated one can when an operator retries a dead letter."""
+    is_parked = saga.state is SagaState.COMPENSATED and saga.attention_required
+    return not saga.state.ended or saga.due_time is not None or is_parked
 
 
 def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decision:
@@ -69,24 +75,11 @@ def _mark_lost_outcome(draft: Draft, intent: Intent) -> Intent:
 
 
 def with_doubt(saga: Saga) -> Saga:
-    """Mark a paused saga unproven if a lost write can make its outcome false.
+    """Mark a paused saga unproven, because a lost write can make its outcome false.
 
     Apply it before an operator's command too, because the command may end the saga before the release.
     """
-    return replace(saga, unproven=True) if saga.state is RUNNING or may_repeat_lost_call(saga) else saga
-
-
-def may_repeat_lost_call(saga: Saga) -> bool:
-    """Whether a compensation or `on_compensated` step that ran after the backup can take effect again."""
-    undone = [saga.plan.by_name[each.step] for each in saga.intents if each.direction is ACTION]
-    calls = [(step, Direction.COMPENSATION) for step in undone if step.compensation and not saga.state.ended]
-    calls += [(step, ACTION) for step in saga.plan.on_compensated]
-    for step, direction in calls:
-        call, intent = step.call(direction), saga.intent(step.name, direction)
-        remembers = step.guarantee is not Guarantee.NONE and call.guarantee_declared and not call.idempotency_window_us
-        if not remembers and (intent is None or intent.state is not IntentState.SUCCEEDED):
-            return True
-    return False
+    return replace(saga, unproven=True)
 
 
 def awaits_operator(draft: Draft) -> bool:

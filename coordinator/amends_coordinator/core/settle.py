@@ -188,6 +188,8 @@ def give_up_lookup(draft: Draft, step: StepPlan, lookup: Intent) -> Failure | No
 def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> None:
     """Apply a compensation's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
+        if guards.may_have_undone_nothing(answer):
+            draft.change(unproven=True)
         draft.move(intent, IntentMove.ANSWERED_OK, response=answer.response)
         return
     action = action_of(draft, step)
@@ -241,7 +243,10 @@ def action_of(draft: Draft, step: StepPlan) -> Intent:
 
 
 def _action_succeeded(draft: Draft, step: StepPlan, action: Intent, answer: Answer) -> Failure | None:
-    draft.move(action, IntentMove.ANSWERED_OK, response=answer.response, unsettled=False)
+    attempts = action.attempts
+    if answer.instances and attempts and guards.may_gain_barrier(step):
+        attempts = (*attempts[:-1], structs.replace(attempts[-1], instances=answer.instances))
+    draft.move(action, IntentMove.ANSWERED_OK, response=answer.response, unsettled=False, attempts=attempts)
     if answer.abort_reason is None:
         return None
     if not guards.soft_abort_applies(draft.plan, step):

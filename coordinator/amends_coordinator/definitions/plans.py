@@ -156,8 +156,6 @@ def _call_plan(
             maximum_attempts=call.retry.maximum_attempts,
         ),
         needs_response=needs_response,
-        carries_response=needs_response
-        and any(each.step_response == pb.StepField(step=step.name) for each in call.request.bindings),
         by_key=by_key,
         rejected_codes=REJECTED_CODES.union(_names(call.added_rejected_codes))
         - _names(call.removed_rejected_codes)

@@ -18,6 +18,7 @@ import (
 // Trailers that qualify a call's outcome.
 const (
 	sealedTrailer   = "amends-sealed"
+	checkedTrailer  = "amends-row-checked"
 	executedTrailer = "amends-executed"
 	abortTrailer    = "amends-abort-bin" // gRPC base64-encodes "-bin" values, so UTF-8 is allowed
 )

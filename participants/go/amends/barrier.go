@@ -446,6 +446,9 @@ func handle[Response proto.Message](
 	if err != nil {
 		return none, toStatus(ctx, barrier.participant, err)
 	}
+	if step.ifUnrecorded != "" {
+		setTrailer(ctx, checkedTrailer, "1")
+	}
 	if decided.abortReason != nil {
 		setTrailer(ctx, abortTrailer, string(decided.abortReason))
 	}

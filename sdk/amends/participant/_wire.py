@@ -33,6 +33,7 @@ MAX_RETRY_DELAY = timedelta(days=365)  # timedelta.max does not fit a protobuf D
 
 EXECUTED_TRAILER = "amends-executed"
 SEALED_TRAILER = "amends-sealed"
+CHECKED_TRAILER = "amends-row-checked"
 ABORT_TRAILER = "amends-abort-bin"
 DETAILS_TRAILER = "grpc-status-details-bin"
 

@@ -82,6 +82,18 @@ async def test_restored_sagas_are_left_alone_until_the_release(rig):
     await third.close()
 
 
+async def test_compensated_saga_with_a_dead_letter_is_paused_and_becomes_unproven(ledger):
+    """S4: an operator may have retried its `on_compensated` step after the backup."""
+    await put(ledger, structs.replace(parked("s"), state=SagaState.COMPENSATED, due_time=None, ended_time=after(1)))
+    await ledger.place_hold(RESTORE, audit(1))
+    assert (await ledger.load("s")).paused_time is not None
+    await ledger.release_hold(RESTORE.key, audit(2))
+    await ledger.heartbeat(after(9_000))
+    assert await claim(ledger, 9_000) == {}
+    found = await ledger.load("s")
+    assert (found.paused_time, found.saga.unproven, found.saga.attention_required) == (None, True, True)
+
+
 async def test_pausing_keeps_a_live_owners_sagas_until_its_next_heartbeat(ledger):
     """S2: nothing else shows that the owner outlived the backup."""
     await ledger.start(new(saga("s")))

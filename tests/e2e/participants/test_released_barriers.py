@@ -14,7 +14,7 @@ import pytest_asyncio
 
 from amends import Committed, Compensated, CompensationFailed, Retry, Saga, SagaClient, is_set, method, not_
 from amends.v1 import annotations_pb2
-from amends.v1.registry_service_pb2 import RegisterParticipantRequest
+from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
@@ -62,6 +62,10 @@ class Proxy(grpc.GenericRpcHandler):
 
     channel = None
     first = ""
+    after_first = None
+    """Awaited before the reply to a saga's first call."""
+    forgiving = False
+    """Turns the rejection of a handler that lacks the stored response into OK, as if it had just returned."""
 
     def service(self, details):
         async def call(request, context):
@@ -71,6 +75,9 @@ class Proxy(grpc.GenericRpcHandler):
 
     async def _call(self, path, request, context):
         fault, self.first = self.first, ""
+        hook, self.after_first = self.after_first, None
+        if hook is not None:
+            await hook()
         if fault == "run without the barrier":
             context.set_trailing_metadata([("amends-abort-bin", b"roll back")])
             return SpendResponse(spend_id="earlier", left_count=1).SerializeToString()
@@ -79,10 +86,15 @@ class Proxy(grpc.GenericRpcHandler):
                 pair for pair in context.invocation_metadata() if pair[0].startswith(("amends-", "idempotency"))
             ]
             try:
-                response = await self.channel.unary_unary(path)(request, metadata=metadata, timeout=60)
+                call = self.channel.unary_unary(path)(request, metadata=metadata, timeout=60)
+                response = await call
             except grpc.aio.AioRpcError as error:
+                if self.forgiving and "not made here" in error.details():
+                    return b""
                 await context.abort(error.code(), error.details(), tuple(error.trailing_metadata()))
-            if not fault:
+            if fault in ("", "roll back"):
+                abort = [("amends-abort-bin", b"roll back")] if fault else []
+                context.set_trailing_metadata([*await call.trailing_metadata(), *abort])
                 return response
         return await context.abort(grpc.StatusCode.UNAVAILABLE, fault)
 
@@ -94,8 +106,12 @@ class Scene:
     def __init__(self, address, proxy, port, database):
         self.address, self.proxy, self.port, self.database = address, proxy, port, PointsDatabase(database)
 
-    async def play(self, saga, count, first, *, barrier=True):
-        """Return the saga's end and the points that are left. `barrier` is what the participant declares."""
+    async def play(self, saga, count, first, *, barrier=True, restarts=False, forgiving=False):
+        """Return the saga's end and the points that are left.
+
+        `barrier` is what the participant declares. With `restarts`, a new instance registers after the first call.
+        """
+        self.proxy.forgiving = forgiving
         customer, self.proxy.first = self.database.open_account(saga.name), first
         registration = RegisterParticipantRequest(
             name="points",
@@ -104,7 +120,11 @@ class Scene:
             descriptors=definition(barrier=barrier).descriptors,
         )
         async with grpc.aio.insecure_channel(self.address) as channel, SagaClient(self.address) as client:
-            await RegistryServiceStub(channel).RegisterParticipant(registration)
+            registry = RegistryServiceStub(channel)
+            await registry.DeregisterParticipant(DeregisterParticipantRequest(name="points", instance_id="restarted"))
+            await registry.RegisterParticipant(registration)
+            registration.instance.instance_id = "restarted"
+            self.proxy.after_first = (lambda: registry.RegisterParticipant(registration)) if restarts else None
             await SagaServiceStub(channel).RegisterSagaDefinition(RegisterSagaDefinitionRequest(definition=saga))
             async with asyncio.timeout(120):
                 end = await client.run(saga.name, SpendRequest(customer_id=customer, point_count=count))
@@ -187,6 +207,30 @@ async def test_barrier_added_later_runs_the_compensation(scene, is_released):
     end, _ = await scene.play(saga, 5, "run without the barrier")
     assert isinstance(end, CompensationFailed)
     assert "not made here" in end.dead_letters[0].last_error
+
+
+def undeclared():
+    saga = definition(barrier=False)
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    return saga
+
+
+async def test_undeclared_barrier_added_later_runs_the_compensation(scene, is_released):
+    """The handler runs, and rejects the call because no row holds the action's response."""
+    saga = undeclared()
+    end, _ = await scene.play(saga, 5, "run without the barrier", barrier=False, restarts=True)
+    assert isinstance(end, CompensationFailed)
+    assert "not made here" in end.dead_letters[0].last_error
+
+
+async def test_healthy_undeclared_barrier_supplies_the_stored_response(scene, is_released):
+    end, points = await scene.play(undeclared(), 5, "roll back", barrier=False)
+    assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
+
+
+async def test_undo_without_the_stored_response_is_unproven(scene, is_released):
+    end, points = await scene.play(undeclared(), 5, "roll back", barrier=False, restarts=True, forgiving=True)
+    assert (type(end), end.unproven, points) == (Compensated, is_released, INITIAL_POINTS - 5 * is_released)
 
 
 async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(scene, is_released):

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.barrier import BarrierTerms
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.system import SystemClock
@@ -51,3 +55,27 @@ async def test_call_without_a_recorded_participant_is_not_sent(names: tuple[str,
     answer, received = await called(compensation(participant=""), *names)
     assert (answer.outcome, received) == (Outcome.NOT_SENT, [])
     assert answer.message.startswith(why)
+
+
+async def test_compensation_prefers_the_instance_of_its_action() -> None:
+    """S4: any other instance may have gained a barrier that has no row for the action."""
+    at_first, at_second = [], []
+    async with listening(at_first) as first, listening(at_second) as second:
+        (row,) = Directory(("bank-a",), first).instances(service="bank.Desk", participant="bank-a")
+        rows = [row]
+        participants = UnaryParticipants(
+            directory=SimpleNamespace(instances=lambda **_: rows),
+            clock=SystemClock(),
+            ledger_name="test",
+            payload_limit_bytes=1 << 20,
+            connect_gate_s=10,
+        )
+        request = compensation(participant="bank-a", action_participant="bank-a")
+        request = request._replace(barrier=BarrierTerms(row_instances=(await participants.call(request)).instances))
+        rows[:] = [replace(row, instance_id="new", address=second)]
+        assert (await participants.call(request)).row_withheld
+        rows.append(row)
+        assert not any([(await participants.call(request)).row_withheld for _ in range(2)])
+        await participants.close()
+    targets = [[call["amends-action-target"] for call in calls] for calls in (at_first, at_second)]
+    assert targets == [["same"] * 3, ["other"]]

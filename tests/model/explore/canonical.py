@@ -56,6 +56,7 @@ class IntentKey(NamedTuple):
     spent_attempts: int
     barrier_missing: tuple[bool, ...]
     restored: bool
+    instances: tuple[str, ...]
 
 
 class SagaKey(NamedTuple):
@@ -180,6 +181,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         min(intent.spent_attempts, call.retry.maximum_attempts) if is_open else 0,
         _missing_barriers(intent) if intent.barrier_missing else (False,),
         is_open and bool(intent.attempts) and intent.attempts[-1].restored,
+        intent.instances,
     )
 
 
@@ -206,6 +208,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
             end_time=ended,
             barrier_missing=missing,
             restored=key.restored,
+            instances=key.instances,
         )
         for missing in key.barrier_missing
     )

@@ -126,7 +126,7 @@ class Explorer:
             yield from change(state)
         for place in facts.in_flight:
             at, participant = place[0] + 1, self._participants[place[0]]
-            changed = participant.truths[state[at]].barrier_added or participant.truths[state[at]].old_instance
+            changed = participant.announces_barrier(state[at]) or participant.truths[state[at]].old_instance
             for answer, truth in participant.responses(state[at], place[1]):
                 answered = (number, *state[1:at], truth, *state[at + 1 :])
                 for edge in graph.answered(number, place, answer, barrier_changed=changed):
@@ -145,18 +145,18 @@ class Explorer:
         for step, direction in self.graph.facts[state[0]].in_flight:
             if direction is Direction.COMPENSATION:
                 participant = self._participants[step]
-                terms = self.graph.terms(
-                    state[0], step, barrier_added=participant.truths[state[step + 1]].barrier_added
-                )
+                terms = self.graph.terms(state[0], step, barrier_added=participant.announces_barrier(state[step + 1]))
                 truths[step + 1] = participant.told(state[step + 1], terms)
         return tuple(truths)
 
     def _deployments(self, state: State) -> Iterator[tuple[str, State]]:
-        """Nothing can detect an empty database, except a compensation whose action is known to have succeeded."""
+        """Nothing but the compensation of a known success can detect an empty database or an unannounced barrier."""
         facts = self.graph.facts[state[0]]
         for step, participant in enumerate(self._participants):
             detectable = facts.state is SagaState.COMPENSATING and step in facts.succeeded
-            if detectable or participant.step.guarantee is not Guarantee.BARRIER:
+            if detectable or (
+                participant.step.guarantee is not Guarantee.BARRIER and not self.graph.scenario.unannounced
+            ):
                 truth = participant.redeployed(state[step + 1])
                 yield f"the participant of step {step} is redeployed", (*state[: step + 1], truth, *state[step + 2 :])
 
@@ -179,6 +179,13 @@ class Explorer:
         if self.graph.scenario.rolls:
             steps = tuple(n for n, each in enumerate(self._participants) if each.truths[state[n + 1]].old_instance)
             edge = edge._replace(target=self.graph.without_barrier(edge.target, steps))
+        if self.graph.scenario.restores and state[0] >= 0:  # the operator's work outlives the record of it
+            for step in self.graph.facts[edge.target].undone_by_hand - self.graph.facts[state[0]].undone_by_hand:
+                state = (
+                    *state[: step + 1],
+                    self._participants[step].undone_by_hand(state[step + 1]),
+                    *state[step + 2 :],
+                )
         landed = self.graph.facts[edge.target].landed
         if not edge.left and not landed:
             return (edge.target, *state[1:])

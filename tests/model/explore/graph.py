@@ -70,6 +70,7 @@ class Facts:
     state: SagaState
     unproven: bool
     forced: bool
+    undone_by_hand: frozenset[int]
     in_flight: tuple[CallKey, ...]
     excused: tuple[bool, ...]
     forgettable: tuple[int, ...]
@@ -94,7 +95,7 @@ class Graph:
         self.decisions = 0
         self._numbers: dict[SagaKey, int] = {}
         self._edges: dict[int, tuple[Edge, ...]] = {}
-        self._answers: dict[tuple[int, CallKey, Answer, bool], tuple[Edge, ...]] = {}
+        self._answers: dict[tuple[object, ...], tuple[Edge, ...]] = {}
         self._restored: dict[int, tuple[Edge, ...]] = {}
         self._marked: dict[tuple[int, tuple[int, ...]], int] = {}
         self._place = {step.name: number for number, step in enumerate(self.steps)}
@@ -113,7 +114,8 @@ class Graph:
         self, number: int, place: CallKey, answer: Answer, *, barrier_changed: bool = False
     ) -> tuple[Edge, ...]:
         """Return the transitions for one answer to an in-flight call."""
-        found = self._answers.get((number, place, answer, barrier_changed))
+        key = number, place, answer, answer.instances, answer.row_withheld, barrier_changed
+        found = self._answers.get(key)
         if found is None:
             saga = self.sagas[number]
             intent = self._in_flight(saga, place)
@@ -125,7 +127,7 @@ class Graph:
                 context = replace(at, barrier_changed=barrier_changed)
                 event = AttemptEnded(context, intent.step, intent.direction, intent.attempt, answer)
                 edges.extend(self._decided(saga, event, describe(event)))
-            found = self._answers[number, place, answer, barrier_changed] = tuple(edges)
+            found = self._answers[key] = tuple(edges)
         return found
 
     def terms(self, number: int, step: int, *, barrier_added: bool) -> BarrierTerms:
@@ -156,7 +158,7 @@ class Graph:
 
     def _released(self, backup: Saga) -> Iterator[Edge]:
         label, adopted = "the backup is restored", Adopted(moment(LOST_US))
-        if backup.state.ended and backup.due_time is None:
+        if not restore.must_pause(backup):
             yield Edge(label, self._number(backup, 0), ())
             return
         paused = [(label, backup)]
@@ -366,6 +368,9 @@ class Graph:
             state=saga.state,
             unproven=saga.unproven,
             forced=any(intent.key_forced for intent in saga.intents),
+            undone_by_hand=frozenset(
+                self._place[i.step] for i in saga.intents if i.resolution is Resolution.UNDONE_BY_HAND
+            ),
             in_flight=tuple((self._place[i.step], i.direction) for i in saga.intents if i.in_flight),
             excused=tuple(_is_excused(saga, name) for name in names),
             forgettable=tuple(

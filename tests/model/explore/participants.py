@@ -9,6 +9,7 @@ NONE it runs every request. Without a barrier, a rejection is trusted: no copy o
 
 from __future__ import annotations
 
+from dataclasses import replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -91,7 +92,8 @@ class Participant:
         found = self._responses.get((number, direction))
         if found is None:
             truth = self.truths[number]
-            found = tuple((answer, self._number(after)) for answer, after in self._all_responses(truth, direction))
+            responses = self._all_responses(truth, direction)
+            found = tuple((self._received(answer, truth), self._number(after)) for answer, after in responses)
             self._responses[number, direction] = found
         return found
 
@@ -105,7 +107,24 @@ class Participant:
 
     def told(self, number: int, terms: BarrierTerms) -> int:
         """Return the state in which a compensation and its copies carry `terms`."""
-        return self._number(self.truths[number]._replace(terms=terms))
+        truth = self.truths[number]
+        return self._number(truth._replace(terms=terms._replace(row_in_doubt=terms.doubts_row_at(_instances(truth)))))
+
+    def announces_barrier(self, number: int) -> bool:
+        """Whether an instance has registered a barrier that the definition lacks."""
+        return self.truths[number].barrier_added and not self.scenario.unannounced
+
+    def undone_by_hand(self, number: int) -> int:
+        """Return the state after an operator has removed the effect. The participant's keys know nothing of that."""
+        truth = self.truths[number]
+        return self._number(_undone(truth)._replace(memory=truth.memory)) if truth.standing else number
+
+    def _received(self, answer: Answer, truth: Truth) -> Answer:
+        """Add what the coordinator knows about the sender."""
+        if not self.scenario.unannounced or answer.outcome is not Outcome.SUCCEEDED:
+            return answer
+        is_withheld = self.scenario.released and truth.terms.row_in_doubt
+        return replace(answer, instances=_instances(truth), row_withheld=is_withheld)
 
     def redeployed(self, number: int) -> int:
         """Return the state after a deployment whose barrier has no rows. Calls to the old processes are lost."""
@@ -305,6 +324,10 @@ class Participant:
 
 
 _COPIES = {Direction.ACTION: "actions", Direction.COMPENSATION: "undos", Direction.LOOKUP: "asks"}
+
+
+def _instances(truth: Truth) -> tuple[str, ...]:
+    return ("new" if truth.barrier_added else "old",)
 
 
 def _performed(truth: Truth) -> Truth:

@@ -187,6 +187,7 @@ def _barriers() -> list[Scenario]:
             replace(added, rounds=2),
             replace(added, operator=True, crashes=False),
             replace(added, shape="P", rounds=2),
+            replace(added, unannounced=True, rounds=2, crashes=False),
             replace(base, redeploys=True, operator=True),
         ]
     for shape, lookup in product(("C", "P"), (False, True)):
@@ -213,6 +214,8 @@ def _restores() -> list[Scenario]:
         replace(calm, shape="U-O", guarantee=Guarantee.KEY, follow_up=True),
         replace(calm, shape="O", guarantee=Guarantee.NONE, follow_up=True, outages=True),
         replace(calm, shape="C", guarantee=Guarantee.KEY, window=True, aborts=True),
+        replace(calm, shape="O", guarantee=Guarantee.NONE, follow_up=True, operator=True),
+        replace(calm, shape="U-O", operator=True, terminate=True),
     ]
 
 

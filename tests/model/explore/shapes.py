@@ -77,6 +77,7 @@ class Scenario:
         declines: Participants may also refuse in an OK response that matches `rejected_if`.
         released: Barriers are those of the releases, which ignore `BarrierTerms` and refuse a conditional compensation.
         redeploys: A deployment gives a KEY participant a barrier, or moves a barrier to an empty database.
+        unannounced: The added barrier is not declared, so the core sees only that the instance is new.
         rolls: The methods declare a barrier, but an instance without it gets some calls until it leaves.
         restores: The ledger is backed up at any moment, and restored at any later one.
         attempts: The `maximum_attempts` of every call.
@@ -115,6 +116,7 @@ class Scenario:
     declines: bool = False
     released: bool = False
     redeploys: bool = False
+    unannounced: bool = False
     rolls: bool = False
     restores: bool = False
     attempts: int = 0

@@ -50,6 +50,7 @@ class Host:
         purges: Retention purges an ended saga within the run.
         restore: The task that restores the ledger and releases its hold, if any.
         loses_writes: That restore loses writes.
+        has_lost_writes: It has begun to do so.
         client_kills: The functions that kill the clients of client-driven sagas before such a restore.
     """
 
@@ -58,7 +59,7 @@ class Host:
     def __init__(self, *, client, connect, operator, databases, now, quiet_s):
         self.client, self.connect, self.operator = client, connect, operator
         self.databases, self.now, self.quiet_s = databases, now, quiet_s
-        self.client_kills = []
+        self.client_kills, self.has_lost_writes = [], False
 
     def client_of(self, saga):
         return self.blocking if saga.blocking else self.client
@@ -197,6 +198,9 @@ class Operator:
             self._has_seen_end = found.state in ENDED and not letters and not found.HasField("due_time")
             if is_last and self._has_seen_end:
                 return
+            if self._host.has_lost_writes and not self._host.restore.done():
+                self._retried.clear()  # the ledger no longer shows those retries
+                continue
             for letter in letters:
                 await self._settle(letter, found)
 

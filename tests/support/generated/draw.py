@@ -51,7 +51,7 @@ def draw_scenario(seed):
     if seed % CROWD_EVERY == CROWD_EVERY - 1:
         return dice.crowd(seed)
     if seed % LOST_WRITES_EVERY == LOST_WRITES_EVERY // 2:
-        return dice.lost_writes(seed)
+        return dice.lost_writes(seed) if seed // LOST_WRITES_EVERY % 2 == 0 else dice.lost_commands(seed)
     dice.favorite = dice.maybe(0.55, ("barrier", "provider", "key", "none", "naive", *("upgraded", "rolling") * 2))
     sagas = tuple(dice.saga(f"s{number}") for number in range(dice.choice((1, 2, 2, 3))))
     incidents = _compatible([dice.incident() for _ in range(dice.choice((0, 0, 1, 1, 2, 3)))])
@@ -180,6 +180,24 @@ class Dice(random.Random):
         at_s, lost_s = round(self.uniform(0, 0.3), 3), self.choice((0.05, 0.2, 10))
         restore = Incident("restore", at_s, duration_s=self.choice((1, 400)), amount_s=20, lost_s=lost_s)
         return Scenario(seed, sagas, (restore,))
+
+    def lost_commands(self, seed):
+        """A restore loses the commands that settled dead letters, and the operator settles them again."""
+        sagas = tuple(self._parked_saga(f"s{number}") for number in range(3))
+        at_s, lost_s = round(self.uniform(0.5, 0.9), 3), self.choice((3, 60))
+        return Scenario(seed, sagas, (Incident("restore", at_s, duration_s=1, amount_s=20, lost_s=lost_s),))
+
+    def _parked_saga(self, name):
+        """The saga rolls back at once. The first attempt of its compensation or its `on_compensated` step is parked."""
+        guard = self.choice(("barrier", "key", "none", "none"))
+        undone = Step("a", guard=guard, undo="by_key", undo_retry="one_attempt")
+        notice = Step("c", "on_compensated", guard, retry="one_attempt")
+        if self.chance(0.5):
+            undone = replace(undone, undo_behavior="reject")
+        else:
+            notice = replace(notice, behavior="reject", attempts="first")
+        operator = self.choice(("retry", "retry", "force", "resolve", "by_hand"))
+        return Saga(name, (undone, Step("b", behavior="reject"), notice), operator=operator)
 
     def saga(self, name, size=4, troubles=(0, 0.5, 1, 1, 2)):
         self.trouble = self.choice(troubles)

@@ -288,8 +288,8 @@ class Oracle:
         calls = [row for row in self._all_rows if row.kind == "seen" and row.detail != "block"]
         if any(pause.stopped_s + LONGEST_DELAY_S < row.time_s < pause.released_s for row in calls):
             yield "ran-while-paused", "a participant got a call before the hold was released"
-        if pause.state == "RUNNING" and not summary.unproven:
-            yield "restored-but-proven", f"the saga was running at the backup, and is {summary.state}"
+        if not summary.unproven:
+            yield "restored-but-proven", f"the saga was {pause.state} at the backup, and is {summary.state}"
         is_gone = left_s is not None and left_s + 1 < pause.stopped_s
         if is_gone and not pause.failure_reason and summary.failure_reason in ("IDLE_TIMEOUT", "TIMED_OUT"):
             yield "healthy-rolled-back", f"{summary.failure_reason} rolled a restored saga back without its client"

@@ -296,18 +296,10 @@ async def test_saga_that_is_terminated_while_paused_is_unproven(cluster):
     assert (cluster.saga().state, cluster.saga().unproven) == (SagaState.COMPENSATED, True)
 
 
-@pytest.mark.parametrize(
-    ("options", "unproven"),
-    [
-        ({"guarantee": Guarantee.BARRIER}, False),
-        ({"guarantee": Guarantee.KEY}, False),
-        ({"guarantee": Guarantee.NONE}, True),
-        ({}, True),
-    ],
-)
+@pytest.mark.parametrize("options", [{}, *({"guarantee": each} for each in (Guarantee.BARRIER, Guarantee.NONE))])
 @in_cluster
-async def test_restored_rollback_is_unproven_if_a_lost_call_can_run_twice(cluster, options, unproven):
-    """S4: an operator may have retried the compensation after the backup."""
+async def test_restored_rollback_is_unproven(cluster, options):
+    """S4: after the backup, an operator may have retried the compensation or undone the step by hand."""
     saga = order(**options)
     saga.wait_for("approval", DoResponse, timeout=HOUR)
     await start(node := await cluster.add(), saga)
@@ -315,4 +307,4 @@ async def test_restored_rollback_is_unproven_if_a_lost_call_can_run_twice(cluste
     await node.engine.commands.terminate("s", ACTOR)
     await release(await restore(cluster, node))
     await asyncio.sleep(10)
-    assert (cluster.saga().state, cluster.saga().unproven) == (SagaState.COMPENSATION_FAILED, unproven)
+    assert (cluster.saga().state, cluster.saga().unproven) == (SagaState.COMPENSATION_FAILED, True)

@@ -5,7 +5,7 @@ Only a documented refusal proves that nothing happened. A missing reply or a cod
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import Metadata
@@ -22,6 +22,7 @@ WIRING_CODES = frozenset({"UNIMPLEMENTED", "PERMISSION_DENIED", "UNAUTHENTICATED
 
 EXECUTED_TRAILER = "amends-executed"
 SEALED_TRAILER = "amends-sealed"
+CHECKED_TRAILER = "amends-row-checked"
 ABORT_TRAILER = "amends-abort-bin"
 
 
@@ -38,6 +39,8 @@ class Answer:
         abort_reason: Set if the participant succeeded but requests a rollback.
         retry_delay_us: The delay requested through `RetryInfo`.
         metadata: The participant's `ErrorInfo.metadata`.
+        instances: Short ids of the instances that may have sent this success. Empty for a static participant.
+        row_withheld: An older barrier may have run this compensation without the action's stored response.
     """
 
     outcome: Outcome
@@ -48,8 +51,11 @@ class Answer:
     sealed: bool = False
     abort_reason: str | None = None
     retry_delay_us: int | None = None
-    metadata: Metadata = ()
-    unguarded: bool = False
+    # Released programs compare answers without these fields.
+    metadata: Metadata = field(default=(), compare=False)
+    unguarded: bool = field(default=False, compare=False)
+    instances: tuple[str, ...] = field(default=(), compare=False)
+    row_withheld: bool = field(default=False, compare=False)
 
 
 def classify(status_code: str, trailers: Mapping[str, str | bytes], *, parses: bool) -> Outcome:

@@ -61,7 +61,6 @@ class CallPlan:
     Attributes:
         method: "package.Service/Method".
         needs_response: The request reads the action's response.
-        carries_response: The request holds that whole response, as in a function step.
         by_key: The method finds its work by the action's idempotency key alone.
         rejected_codes: The action's status codes that count as a refusal.
         already_done_codes: The action's status codes that report an existing effect and trigger the lookup.
@@ -78,7 +77,6 @@ class CallPlan:
     timeout_us: int
     retry: RetryPlan
     needs_response: bool = False
-    carries_response: bool = False
     by_key: bool = False
     rejected_codes: frozenset[str] = REJECTED_CODES
     already_done_codes: frozenset[str] = frozenset()

@@ -88,6 +88,8 @@ class Attempt(Struct, frozen=True, kw_only=True):
     """It may reach an instance without the declared barrier. After its end: it or an earlier one may have run there."""
     restored: bool = False
     """Its outcome was unknown in a restored backup. See `core.restore`."""
+    instances: tuple[str, ...] = ()
+    """The `Answer.instances` that reported the action's success, if the step can be undone and declares no barrier."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):
@@ -160,6 +162,11 @@ class Intent(Struct, frozen=True, kw_only=True):
         """Whether the attempt in flight, or an earlier unknown or successful one, may have bypassed the barrier."""
         recent = self.attempts[-2:] if self.in_flight else self.attempts[-1:]
         return any(attempt.barrier_missing for attempt in recent)
+
+    @property
+    def instances(self) -> tuple[str, ...]:
+        """The instances that reported this action's success, if they are known."""
+        return self.attempts[-1].instances if self.attempts else ()
 
     @property
     def in_flight(self) -> bool:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core import restore
 from amends_coordinator.core.abort import accept_abort
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, DeadLetter
@@ -161,7 +162,8 @@ class MemoryOperatorStore(MemoryAccess):
 
     def _pause_sagas(self, now: Instant) -> bool:
         beats = [node.heartbeat for node in self.store.nodes.values() if node.heartbeat and node.heartbeat <= now]
-        running = [record for record in self.store.records.values() if record.is_running]
+        records = self.store.records.values()
+        running = [each for each in records if each.stored.paused_time is None and restore.must_pause(each.stored.saga)]
         for record in running:
             record.stored = replace(record.stored, paused_time=max([*beats, record.stored.saga.updated_time]))
         return bool(running)

@@ -201,6 +201,7 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
         announcement=found.get("announcement", ""),
         barrier_missing=found.get("barrier_missing", False),
         restored=found.get("restored", False),
+        instances=tuple(found.get("instances", ())),
     )
 
 

@@ -375,6 +375,8 @@ def _attempt(attempt: Attempt) -> str:
         start += ',"barrier_missing":true'
     if attempt.restored:
         start += ',"restored":true'
+    if attempt.instances:
+        start += f',"instances":[{",".join(map(quoted, attempt.instances))}]'
     if attempt.end_time is None:
         return start + "}"
     end = f'{start},"end":"{instant_to_text(attempt.end_time)}","code":{quoted(clean(attempt.status_code))}'

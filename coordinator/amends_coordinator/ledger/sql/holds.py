@@ -37,6 +37,8 @@ _OWNER_MAY_BE_DEAD = exists().where(
     ~_NODE.c.fenced,
     or_(_NODE.c.heartbeat_time.is_(None), _NODE.c.heartbeat_time <= _PAUSED.c.paused_time),
 )
+_MUST_PAUSE = (schema.ACTIVE, "attention_required AND state = 'COMPENSATED'")
+"""`core.restore.must_pause`, as one condition for each partial index."""
 _ANY_PAUSED = select(_PAUSED.c.saga_id).where(~_IS_RESTORING).limit(1)
 
 
@@ -67,10 +69,13 @@ def _pause_sagas(connection: Connection, dialect: SqlDialect, now: Instant) -> i
     """
     last_heartbeat = select(func.max(_NODE.c.heartbeat_time)).where(_NODE.c.heartbeat_time <= now).scalar_subquery()
     paused_time = case((last_heartbeat > _SAGA.c.updated_time, last_heartbeat), else_=_SAGA.c.updated_time)
-    connection.execute(update(_SAGA).where(text(schema.ACTIVE), _SAGA.c.format < FORMAT).values(format=FORMAT))
-    rows = select(_SAGA.c.id, paused_time).where(text(schema.ACTIVE))
-    insert = dialect.insert_new(_PAUSED).from_select(["saga_id", "paused_time"], rows)
-    return connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
+    count = 0
+    for wanted in _MUST_PAUSE:
+        connection.execute(update(_SAGA).where(text(wanted), _SAGA.c.format < FORMAT).values(format=FORMAT))
+        rows = select(_SAGA.c.id, paused_time).where(text(wanted))
+        insert = dialect.insert_new(_PAUSED).from_select(["saga_id", "paused_time"], rows)
+        count += connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
+    return count
 
 
 def is_restoring(connection: Connection) -> bool:

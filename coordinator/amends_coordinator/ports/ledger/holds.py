@@ -54,7 +54,7 @@ class HoldStore(Protocol):
     async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
         """Store a hold, unless one with its key exists.
 
-        With `after_restore`, an existing hold gets that flag too, and every saga with work left is paused. Its
+        With `after_restore`, an existing hold gets that flag too, and each saga that `must_pause` names is paused. Its
         `paused_time` is the last heartbeat of any node, or its own last write if that is later. A saga that is already
         paused keeps its time. Only commands write a paused saga: no node claims, takes over or releases it.
 

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop
 from amends.participant._guards import Verdict
-from amends.participant.context import SAGA_ID, StepContext
+from amends.participant.context import ACTION_TARGET, IF_UNRECORDED, SAGA_ID, StepContext
 
 if TYPE_CHECKING:
     from amends.participant._dispatch.handler_contexts import HandlerContext
@@ -113,4 +113,6 @@ class Call(NamedTuple):
                 trailers = (*trailers, (wire.ABORT_TRAILER, verdict.abort_reason))
             if verdict.unguarded:
                 trailers = (*trailers, (wire.SEALED_TRAILER, "0"))
+            if IF_UNRECORDED in self.metadata and self.metadata.get(ACTION_TARGET) == "other":
+                trailers = (*trailers, (wire.CHECKED_TRAILER, "1"))
         return wire.fit(text, trailers) if (text or trailers) and SAGA_ID in self.metadata else (text, trailers)

@@ -1,0 +1,24 @@
+"""A released program's expected value equals a result that also has fields from a later release."""
+
+from dataclasses import replace
+
+import pytest
+
+from amends import Committed, SagaFailure
+from amends.testing import Answer
+from amends_coordinator.core.model.states import Outcome
+
+OK = Answer(outcome=Outcome.SUCCEEDED, status_code="OK")
+
+
+@pytest.mark.parametrize(
+    ("expected", "added"),
+    [
+        (Committed("s", 1, False), {"unproven": True}),
+        (SagaFailure("a", "SOLD_OUT", "NOT_FOUND", ""), {"metadata": {"sku": "tea"}}),
+        (OK, {"metadata": (("sku", "tea"),), "unguarded": True, "instances": ("a",), "row_withheld": True}),
+    ],
+)
+def test_added_fields_are_not_compared(expected, added):
+    found = replace(expected, **added)
+    assert (found, hash(found)) == (expected, hash(expected))
