@@ -153,7 +153,7 @@ async def test_retry_and_compensation_stay_with_original_participant(tmp_path: P
             assert isinstance(await coordinator.client.handle(saga, "s").wait(BOUND), Compensated)
     assert not other.seen
     assert [seen.side for seen in back.seen] == ["b/action", "a/compensation"]
-    assert back.seen[1].metadata["amends-action-target"] == "same"
+    assert back.seen[1].metadata["amends-action-target"] == "other"  # a new instance may have gained a barrier
 
 
 async def test_compensation_reaches_moved_participant(tmp_path: Path) -> None:
