@@ -232,12 +232,12 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         return not is_silent and self.has_room(size_bytes)
 
     async def start(self, request: bytes, *, timeout_s: float, trace: Mapping[str, str]) -> StartSagaResponse | None:
-        """Send one start. None means that the saga is durable, but the response must be fetched with a unary call."""
+        """Send one start. None means that a unary call must fetch the response or repeat the request."""
         try:
             end = await self._ask((request, trace), _size_bytes(request, trace), timeout_s)
         except StreamEndedError:
             raise _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
-        return _response(end, StartSagaResponse)
+        return None if self._has_stale_token(end) else _response(end, StartSagaResponse)
 
     async def drive(self, request: bytes, fields: Mapping[str, Any], size_bytes: int, timeout_s: float) -> pb.End:
         """Send one client-driven request. Raises `StreamEndedError` if it must move to a unary call."""
@@ -251,9 +251,18 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
             raise
         finally:
             self._driven_ids.discard(request_id)
-        if end.status and status_pb2.Status.FromString(end.status).code == grpc.StatusCode.UNAVAILABLE.value[0]:
+        if self._has_stale_token(end):
+            raise StreamEndedError(written=False)
+        if _has_code(end, grpc.StatusCode.UNAVAILABLE):
             self.drain()  # a load balancer may know a better node
         return end
+
+    def _has_stale_token(self, end: pb.End) -> bool:
+        """Drain the stream if its token was refused. A unary call asks gRPC's call credentials for a current one."""
+        may_have_rotated = self.identity is None and _has_code(end, grpc.StatusCode.PERMISSION_DENIED)
+        if is_stale := may_have_rotated or _has_code(end, grpc.StatusCode.UNAUTHENTICATED):
+            self.drain()
+        return is_stale
 
     async def _ask(self, start: _Start, size_bytes: int, timeout_s: float) -> pb.End:
         if self._asked_s <= self.received_s:
@@ -299,6 +308,10 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
 
     def _ended(self) -> None:
         self._on_end(self)
+
+
+def _has_code(end: pb.End, code: grpc.StatusCode) -> bool:
+    return bool(end.status) and status_pb2.Status.FromString(end.status).code == code.value[0]
 
 
 def _size_bytes(request: bytes, fields: Mapping[str, str | bytes]) -> int:

@@ -1,6 +1,7 @@
 """A client-driven request on the start stream is admitted like its unary call."""
 
 import time
+from pathlib import Path
 
 import grpc
 import pytest
@@ -15,7 +16,7 @@ from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from tests.support.api.client_driven import call, packed
 from tests.support.api.streamed import RawStream, Traffic, streaming
-from tests.support.security import INPUT, RECEIPT, SERVICE, Store
+from tests.support.security import INPUT, RECEIPT, SERVICE, Store, store
 from vault.v1 import vault_pb2
 
 pytestmark = pytest.mark.security
@@ -35,6 +36,14 @@ def step(saga_id, **fields):
 
 def code_of(end):
     return next(code for code in grpc.StatusCode if code.value[0] == Status.FromString(end.status).code)
+
+
+def call_credentials(site, token):
+    files = {name: Path(file).read_bytes() for name, file in site.files().items()}
+    return grpc.composite_channel_credentials(
+        grpc.ssl_channel_credentials(files["ca_file"], files["key_file"], files["cert_file"]),
+        grpc.metadata_call_credentials(lambda _, send: send((("authorization", f"Bearer {token()}"),), None)),
+    )
 
 
 async def test_grants_apply_to_each_request(secured):
@@ -108,6 +117,23 @@ async def test_expired_token_is_refused_at_the_next_request(secured, monkeypatch
         text = secured.auth_file.read_text()
         secured.auth_file.write_text(text.replace('name = "shop"', 'name = "shop"\nexpires = 2020-01-01T00:00:00Z'))
         assert code_of(await stream.send(opening("store"))) is grpc.StatusCode.UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("style", ["declared", "client-driven"])
+async def test_call_credentials_outlive_the_token_of_the_stream(site, monkeypatch, style):
+    monkeypatch.setattr("amends_coordinator.grpc_api.access.RECHECK_INTERVAL_S", 600)
+    token = site.tokens["other-initiator"]
+    credentials = call_credentials(site, lambda: token)
+    async with site.coordinator(), site.participant(), SagaClient(site.address, credentials=credentials) as client:
+        await streaming(client)
+        token, named = site.tokens["shop"], 'name = "other-initiator"'
+        site.auth_file.write_text(site.auth_file.read_text().replace(named, f"{named}\nexpires = 2020-01-01T00:00:00Z"))
+        if style == "declared":
+            client._connection().batcher.min_in_flight = 0
+            assert (await client.run(store, INPUT)).output.receipt == RECEIPT
+        else:
+            async with client.open(name="store") as saga:
+                assert (await saga.call("a", Store, INPUT)).receipt == RECEIPT
 
 
 async def test_each_request_counts_against_the_rate_limit(site):
