@@ -225,3 +225,14 @@ def test_client_driven_saga_refuses_a_step_and_stays_open():
 
     found = rehearse(test)
     assert (found.state, found.step_count, calls) == (found.STATE_COMMITTED, 10, ["work"] * 10)
+
+
+def test_commit_finishes_after_responses_took_the_saga_past_its_limit():
+    async def test(rehearsal):
+        async with rehearsal.client.open("open") as saga:
+            await asyncio.gather(*(saga.call(name, work, Job(reply_bytes=900_000)) for name in "abc"))
+            await saga.commit(then=[saga.defer("mail", work, Job())])
+        return await rehearsal.client.get("open")
+
+    found = rehearse(test)
+    assert (found.state, calls) == (found.STATE_COMMITTED, ["work"] * 4)

@@ -89,7 +89,9 @@ class SizeLimits:
         has_room = definition.largest_growth(stored_bytes) <= self.saga_bytes
         if has_room or saga.state is not RUNNING or self._is_exempt(saga):
             return
-        # A client's steps were checked when it added them, and its commit must be accepted at the limit.
+        # A client's steps were checked when it added them, and its commit must finish unless it copies much.
+        if saga.client is not None and saga.point_of_no_return_passed and built_bytes <= self.payload_bytes:
+            return
         if saga.client is not None or declared_name(action.step) in definition.plan.forward_only:
             problem = self._problem(0, stored_bytes)
         else:
