@@ -64,7 +64,7 @@ class Engine:
         )
         self._catalog = catalog
         quota = max(1, int(settings.max_running_sagas * QUOTA_FRACTION))
-        self._quotas = Quotas(quota, self._context.clock, on_slots_freed=self._quota_freed)
+        self._quotas = Quotas(quota, self._context.clock, self._context.memory, on_slots_freed=self._quota_freed)
         self._supervisor = Supervisor(
             self._context,
             catalog,

@@ -17,6 +17,7 @@ from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger import NewSaga
+from amends_coordinator.ports.ledger.sizes import state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -109,11 +110,11 @@ class Starter:
         if self._sweeper.backlogged or self._sweeper.free_slots() <= self._inserting:
             waits_for = reservation.waits_for(saga, names)
             return await self._enqueue(saga, definition, waits_for, notify=self._sweeper.mark_backlog)
-        reservation.move(names)
+        reservation.move(names, state_bytes(saga))
         if reservation.denied or reservation.blocks_others:
-            waits_for = reservation.waits_for(saga, names)
+            waits_for, full = reservation.waits_for(saga, names), reservation.quotas
             reservation.release()
-            return await self._enqueue(saga, definition, waits_for, notify=lambda: self._quotas.mark_backlog(names))
+            return await self._enqueue(saga, definition, waits_for, notify=lambda: self._quotas.mark_backlog(full))
         self._inserting += 1
         self._supervisor.begin_insert(saga.id)
         try:
@@ -149,6 +150,7 @@ class Starter:
             )
             if memory.must_queue_as_large(decision.saga):
                 return None
+            reservation.move(reservation.names, state_bytes(decision.saga))
             memory.add(reservation, decision.saga)
             started = await self._insert(
                 decision.saga,

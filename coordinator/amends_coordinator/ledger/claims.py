@@ -31,7 +31,7 @@ class ClaimSelector:
         self._room = room
         self._waiting: dict[WaitReason, int] = {}
         self._small_bytes = self._large_bytes = 0
-        self._is_cut_short = False
+        self._is_cut_short = self._lacks_room = self._skipped_oversized = False
         self.skipped_large = False
         self.picked: dict[SagaId, None] = {}
         self.saturated: set[WaitReason] = {queue for queue, left in room.left.items() if left <= 0}
@@ -57,8 +57,10 @@ class ClaimSelector:
 
     def result(self, sagas: Iterable[StoredSaga]) -> Claimed:
         """Return the claim of the picked sagas that could be loaded."""
-        has_more = self.wanted <= 0 or (self.skipped_large and self._large_bytes < self._room.large_bytes)
-        return Claimed(sagas, has_more=has_more, skipped_large=self.skipped_large)
+        has_more = self.wanted <= 0 or (self._lacks_room and self._large_bytes < self._room.large_bytes)
+        return Claimed(
+            sagas, has_more=has_more, skipped_large=self._lacks_room, skipped_oversized=self._skipped_oversized
+        )
 
     def considers(self, saga_id: SagaId, waits_for: WaitReason | None) -> bool:
         """Whether only its size can keep a saga out. A saga in no queue bypasses the queue limits of `room`."""
@@ -68,10 +70,12 @@ class ClaimSelector:
         """Take a saga that `considers` accepts, unless it is large and does not fit. Return whether it was taken."""
         if size_bytes <= LARGE_BYTES:
             self._small_bytes += size_bytes
-        elif self.takes_large:
+        elif self.takes_large and size_bytes <= self._room.largest_bytes:
             self._large_bytes += size_bytes
         else:
             self.skipped_large = True
+            self._lacks_room |= not self.takes_large
+            self._skipped_oversized |= self.takes_large
             return False
         self.picked[saga_id] = None
         if waits_for is not None:

@@ -49,6 +49,15 @@ async def test_large_sagas_wait_in_order_and_hide_no_small_one(ledger, shape):
     assert await claim(ledger, LARGE, large_bytes=0) == (["small"], False, False)
 
 
+async def test_oversized_sagas_hide_no_other(ledger):
+    size = await fill(ledger)
+    await ledger.start(new(replace(saga("fits", time=after(8)), input=b"x" * 70_000), owner=None))
+    room = ClaimQuota(each=9, largest_bytes=size - 1)
+    found = await ledger.claim(now=after(10**10), limit=9, held=frozenset(), room=room)
+    assert [each.saga.id for each in found] == ["fits", "small"]
+    assert (found.has_more, found.skipped_large, found.skipped_oversized) == (False, False, True)
+
+
 async def test_one_claim_loads_one_batch(ledger, monkeypatch):
     monkeypatch.setattr(claims, "LARGE_BATCH_BYTES", 3 * await fill(ledger))
     assert await claim(ledger) == ([*LARGE[:3], "small"], True, True)

@@ -19,8 +19,8 @@ from tests.unit.engine.test_restore import EVERYTHING, HOUR, MINUTE, order
 BUDGET = 3 << 19
 LARGE = 100_000
 MANY = 30
-ADMITTED = 4
-"""Large sagas are admitted until they fill three quarters of a third of the budget."""
+ADMITTED = 3
+"""One participant's large sagas are admitted until they fill half of a third of the budget."""
 
 
 @pytest.fixture
@@ -129,3 +129,60 @@ async def test_sagas_that_grow_give_way_at_no_cost(cluster):
     assert max(sizes) < BUDGET
     memory = node.engine._context.memory
     assert (memory.small.used_bytes, memory.large.used_bytes, memory.large.leaving_bytes) == (0, 0, 0)
+
+
+def through(*participants):
+    saga = Saga("-".join(participants), input=ScenarioInput, timeout=HOUR)
+    for name in participants:
+        step = saga.step(name, Do(name=saga.input.note), participant=name, timeout=HOUR)
+        step.compensated_by(Undo(name=name), by_key=True)
+    return saga
+
+
+async def only_slow_ones_wait(request):
+    return await takes(15 if request.participant.startswith("slow") else 0)(request)
+
+
+@pytest.mark.parametrize(
+    ("size", "count"), [(25_000, 36), (40_000, 12), (400_000, 3)], ids=["small", "large", "oversized"]
+)
+@pytest.mark.parametrize("hogs", [[["slow"]], [["fast", "slow"]], [["slow_a"], ["slow_b"]]], ids=str)
+@in_cluster
+async def test_slow_participants_leave_memory_to_the_others(cluster, size, count, hogs):
+    """L2: new sagas and rollbacks of other participants do not wait."""
+    node = await cluster.add(only_slow_ones_wait, max_running_bytes=2 * BUDGET)
+    waiting = through("fast")
+    waiting.wait_for("approval", DoResponse, timeout=HOUR)
+    await start(node, waiting, ["aborted"], min(size, 40_000))
+    await asyncio.sleep(1)
+    for number, participants in enumerate(hogs):
+        await start(node, through(*participants), (f"{number}-{n}" for n in range(count)), size)
+    await asyncio.sleep(10)
+    await start(node, through("other"), ["small"])
+    await start(node, through("other"), ["large"], 40_000)
+    await node.engine.commands.abort("aborted", ACTOR)
+    await asyncio.sleep(0.5)
+    assert states(cluster)[SagaState.COMMITTED] == 2
+    assert cluster.saga("aborted").state is SagaState.COMPENSATED
+    await asyncio.sleep(120)
+    assert states(cluster)[SagaState.COMMITTED] == 2 + count * len(hogs)
+    assert not node.engine._quotas._quotas
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+@in_cluster
+async def test_best_effort_steps_queued_for_memory_fail_only_in_an_outage(cluster, is_hung):
+    """S12: a few long calls are no outage."""
+    saga = Saga("notify", input=ScenarioInput, timeout=HOUR if not is_hung else 2 * MINUTE)
+    retry = Retry(total_timeout=MINUTE / 2)
+    saga.retriable("mail", Do(name="mail"), timeout=MINUTE / 3, retry=retry, best_effort=True)
+
+    async def answer(request):
+        await asyncio.sleep(15)
+        return LOST if is_hung else await succeed(request)
+
+    node = await cluster.add(answer, max_running_bytes=BUDGET)
+    await start(node, saga, range(MANY), LARGE)
+    await asyncio.sleep(170)
+    assert states(cluster) == {SagaState.COMMITTED: MANY}
+    assert {cluster.saga(str(name)).intents[0].bypassed for name in range(MANY)} == {is_hung}

@@ -13,6 +13,7 @@ from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.engine.execution import quotas
+from amends_coordinator.engine.execution.memory import MemoryBudget
 from amends_coordinator.engine.execution.quotas import QuotaReservation, Quotas
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
@@ -222,7 +223,7 @@ def free(room: Quotas, name: str) -> int:
 
 def test_consecutive_failures_throttle_and_each_reply_adds_a_slot() -> None:
     """L2: refusals and slot waits are not failures."""
-    room = Quotas(100, SystemClock(), on_slots_freed=nothing)
+    room = Quotas(100, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=nothing)
     for answer in (LOST, NOT_SENT) * 5:
         room.record_answer("bank", OK)
         room.record_answer("bank", answer)
@@ -242,7 +243,7 @@ def test_consecutive_failures_throttle_and_each_reply_adds_a_slot() -> None:
 
 def test_throttle_ends_when_a_service_gains_a_participant() -> None:
     """L1."""
-    room = Quotas(100, SystemClock(), on_slots_freed=nothing)
+    room = Quotas(100, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=nothing)
     for _ in range(20):
         room.record_answer("shop.v1.ShopService", NOT_SENT)
     assert free(room, "shop.v1.ShopService") == quotas.PROBE_LIMIT
@@ -253,7 +254,7 @@ def test_throttle_ends_when_a_service_gains_a_participant() -> None:
 def test_reservation_holds_one_slot_per_participant_until_released() -> None:
     """L2."""
     made: list[None] = []
-    room = Quotas(2, SystemClock(), on_slots_freed=lambda: made.append(None))
+    room = Quotas(2, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=lambda: made.append(None))
     first, second, third = QuotaReservation(room), QuotaReservation(room), QuotaReservation(room)
     first.move(("bank", "shop"))
     second.move(("bank",))
@@ -276,7 +277,7 @@ def test_reservation_holds_one_slot_per_participant_until_released() -> None:
 
 def test_backlog_stays_set_for_a_saga_queued_during_a_claim() -> None:
     """L1."""
-    room = Quotas(10, SystemClock(), on_slots_freed=nothing)
+    room = Quotas(10, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=nothing)
     room.mark_backlog(("bank",))
     looked = room.room(is_served=lambda _: False)
     room.claimed(looked, {quota_queue("bank"): 10}, complete=True)

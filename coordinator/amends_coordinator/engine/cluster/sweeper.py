@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.engine.execution.quotas import EARLY_SWEEP_FRACTION, Quotas
@@ -164,10 +163,11 @@ class Sweeper:
             now=self._context.clock.now(),
             limit=limit,
             held=self._supervisor.held,
-            room=replace(quota, small_bytes=memory.small.room_bytes, large_bytes=memory.large.room_bytes),
+            room=memory.restrict(quota),
         )
         may_be_missed = queued_count != self._queued_large_count or (claimed.has_more and memory.large_backlogged)
         memory.large_backlogged = claimed.skipped_large or may_be_missed
+        memory.oversized_backlogged = claimed.skipped_oversized
         taken: Counter[WaitReason] = Counter()
         for stored in claimed:
             names = await self._adopt(stored)

@@ -32,6 +32,7 @@ from amends_coordinator.engine.execution.quotas import pending_quota_names
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.engine.execution.submissions import Submission, Submissions
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
+from amends_coordinator.ports.ledger.sizes import state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -303,7 +304,7 @@ class Driver:
             try:
                 version = await self._context.ledger.append(write)
                 self._context.lease.renew(began_s)
-                self._reservation.move(names)
+                self._reservation.move(names, state_bytes(decision.saga))
                 return version
             except LedgerUnavailableError:
                 await asyncio.sleep(LEDGER_RETRY_DELAY_S)
@@ -314,7 +315,7 @@ class Driver:
         self._saga, self._version = current.saga, current.version
         self._submissions.recount()
         self._on_write(current)
-        self._reservation.move(pending_quota_names(self._saga))
+        self._reservation.move(pending_quota_names(self._saga), state_bytes(self._saga))
         self._cancel_closed_calls()
 
     def _cancel_closed_calls(self) -> None:

@@ -2,7 +2,10 @@
 
 Large sagas have a pool with a third of the budget, because each call copies their payloads several times. Small sagas
 have the rest, so they never wait for large ones. A pool admits sagas in order while it is less than three quarters
-full. The last one may be of any size, so every saga fits in turn.
+full. `quotas` keeps one participant's sagas from filling it.
+
+A saga above half of the large pool is oversized. One of those at a time runs outside the pools, so every saga fits
+in turn and a slow one delays only other oversized ones.
 
 Sagas grow as they run. One that has grown by a quarter gives way if the others alone fill its pool: it sends no further
 call, leaves memory and queues again. It has made progress by then, and reloading costs at most five times that growth.
@@ -12,7 +15,7 @@ A saga that a client's request loads is not counted, because it cannot wait (S12
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.guards import abort_applies
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.ports.ledger import ClaimQuota
 
 ADMITTED_FRACTION = 0.75
 GROWTH_BEFORE_LEAVING = 1.25
@@ -55,8 +59,11 @@ class MemoryBudget:
 
     def __init__(self, limit_bytes: int) -> None:
         self.small, self.large = Pool(limit_bytes * 2 // 3), Pool(limit_bytes // 3)
+        self.oversized = Pool(2)  # it has room while it is empty
+        self._oversized_bytes = max(LARGE_BYTES, self.large.limit_bytes // 2)
         self.large_backlogged = False
         """Whether large sagas may be waiting in the ledger for memory."""
+        self.oversized_backlogged = False
         self.on_large_room: Callable[[], None] = lambda: None
         self._shares: dict[Hashable, _Share] = {}
 
@@ -85,12 +92,25 @@ class MemoryBudget:
     def remove(self, key: Hashable) -> None:
         if (share := self._shares.pop(key, None)) is not None:
             self._subtract(share)
-            if share.pool is self.large and self.large_backlogged and self.large.room_bytes > 0:
+            has_room = share.pool is self.large and self.large_backlogged and self.large.room_bytes > 0
+            if has_room or share.pool is self.oversized:
                 self.on_large_room()
+
+    def restrict(self, quota: ClaimQuota) -> ClaimQuota:
+        """Limit a claim to the free memory."""
+        return replace(
+            quota,
+            small_bytes=self.small.room_bytes,
+            large_bytes=self.large.room_bytes,
+            largest_bytes=self._oversized_bytes if self.oversized.used_bytes else quota.largest_bytes,
+        )
 
     def must_queue_as_large(self, saga: Saga) -> bool:
         """Whether a new saga is large and must wait behind others."""
-        return (self.large_backlogged or self.large.room_bytes <= 0) and state_bytes(saga) > LARGE_BYTES
+        if not (self.large_backlogged or self.oversized.used_bytes or self.large.room_bytes <= 0):
+            return False
+        pool = self._pool_of(state_bytes(saga))
+        return pool is not self.small and (self.large_backlogged or pool.room_bytes <= 0)
 
     def is_leaving(self, saga_id: SagaId) -> bool:
         """Whether a saga gives way, so that it must send no further call."""
@@ -101,11 +121,13 @@ class MemoryBudget:
         """Whether others need a saga's memory, so that it must not stay through a short wait."""
         if (share := self._shares.get(saga_id)) is None:
             return False
-        is_full = share.pool.room_bytes <= 0
-        return share.is_leaving or (is_full and (share.pool is self.small or self.large_backlogged))
+        is_backlogged = self.large_backlogged if share.pool is self.large else self.oversized_backlogged
+        return share.is_leaving or (share.pool.room_bytes <= 0 and (share.pool is self.small or is_backlogged))
 
     def _pool_of(self, size_bytes: int) -> Pool:
-        return self.large if size_bytes > LARGE_BYTES else self.small
+        if size_bytes <= LARGE_BYTES:
+            return self.small
+        return self.large if size_bytes <= self._oversized_bytes else self.oversized
 
     @staticmethod
     def _subtract(share: _Share) -> None:

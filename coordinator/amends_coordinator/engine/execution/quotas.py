@@ -4,6 +4,10 @@ A loaded saga holds a slot at the participant of each pending call. One particip
 so a slow or hung one leaves the rest to the others. A saga that finds a quota full makes no call. It waits in the
 ledger and is claimed in order when slots are free. A saga in backoff unloads at once if others need its slot.
 
+A quota also limits the size of its sagas, to twice the room that is left in their pool (see `memory`). One slow
+participant thus leaves a third of a pool to the others, and a second one a third of that. Large sagas have a quota of
+their own at each participant, so they never delay small ones.
+
 After several unanswered attempts in a row, a participant's quota shrinks to a few probing sagas, because thousands of
 failing calls would reveal nothing more. Each reply then adds one slot, so a recovering participant is not overrun.
 
@@ -25,8 +29,10 @@ from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import waits_only_for_calls, waits_while_participant_replies
 from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.engine.execution.memory import GROWTH_BEFORE_LEAVING
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.ports.ledger import ClaimQuota
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, state_bytes
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason, quota_queue
 from amends_coordinator.ports.participants import FULL
 
@@ -39,6 +45,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.engine.execution.memory import MemoryBudget, Pool
     from amends_coordinator.engine.execution.uptime import UptimeTracker
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import StoredSaga
@@ -55,6 +62,14 @@ SILENT_AFTER_US = 1_000_000
 SECOND_QUEUE = " (until silent)"
 """Ends the name of a participant's second queue. No participant can have such a name."""
 
+LARGE_QUOTA = " (large)"
+"""Ends the name of a participant's quota for large sagas."""
+
+BYTES_PER_FREE_BYTE = 2
+
+IGNORED_GROWTH_BYTES = 16 << 10
+"""A saga that grows by less keeps its slot, so that an ordinary one need not queue again after each step."""
+
 EARLY_SWEEP_FRACTION = 0.1
 """The fraction of a limit that must be free before an early sweep, which costs a transaction."""
 
@@ -65,14 +80,18 @@ class Quota:
 
     Attributes:
         silent_since_s: The elapsed time at the last reply, or when calls began after an idle period.
+        pool: The memory that its sagas use.
         held: Slots in use.
+        held_bytes: The size of their sagas.
         unanswered: Consecutive attempts without a reply.
         throttle: A reduced limit, or 0 for the normal one.
         backlogged: Sagas may be waiting for this participant in the ledger.
     """
 
     silent_since_s: float
+    pool: Pool
     held: int = 0
+    held_bytes: int = 0
     unanswered: int = 0
     throttle: int = 0
     backlogged: bool = False
@@ -81,12 +100,17 @@ class Quota:
     def is_unused(self) -> bool:
         return not (self.held or self.unanswered or self.throttle or self.backlogged)
 
+    @property
+    def exceeds_memory(self) -> bool:
+        return self.held > 0 and self.held_bytes > BYTES_PER_FREE_BYTE * self.pool.room_bytes
+
 
 class Quotas:
     """The quotas of all participants. `on_slots_freed` is called when a claim for waiting sagas is worthwhile."""
 
-    def __init__(self, limit: int, clock: Clock, *, on_slots_freed: Callable[[], None]) -> None:
+    def __init__(self, limit: int, clock: Clock, memory: MemoryBudget, *, on_slots_freed: Callable[[], None]) -> None:
         self._clock = clock
+        self._memory = memory
         self._normal_limit = limit
         self._on_slots_freed = on_slots_freed
         self._quotas: dict[str, Quota] = {}
@@ -95,7 +119,8 @@ class Quotas:
     def _quota(self, name: str) -> Quota:
         quota = self._quotas.get(name)
         if quota is None:
-            quota = self._quotas[name] = Quota(self._clock.elapsed_s())
+            pool = self._memory.large if name.endswith(LARGE_QUOTA) else self._memory.small
+            quota = self._quotas[name] = Quota(self._clock.elapsed_s(), pool)
         return quota
 
     def silent_us(self, name: str) -> int | None:
@@ -104,9 +129,11 @@ class Quotas:
         return None if quota is None else self._silent_us(quota)
 
     def _silent_us(self, quota: Quota) -> int:
+        if quota.exceeds_memory and not quota.unanswered:
+            return 0  # it may have only a few long calls, and none has failed
         return int((self._clock.elapsed_s() - quota.silent_since_s) * 1e6)
 
-    def acquire(self, name: str) -> bool:
+    def acquire(self, name: str, size_bytes: int = 0) -> bool:
         """Take a slot, or return False if the quota is full."""
         quota = self._quota(name)
         if quota.held >= self._limit(quota):
@@ -116,11 +143,13 @@ class Quotas:
         if not quota.held and not quota.unanswered:
             quota.silent_since_s = self._clock.elapsed_s()
         quota.held += 1
+        quota.held_bytes += size_bytes
         return True
 
-    def release(self, name: str) -> None:
+    def release(self, name: str, size_bytes: int = 0) -> None:
         quota = self._quotas[name]
         quota.held -= 1
+        quota.held_bytes -= size_bytes
         if not quota.backlogged:
             if not quota.held and quota.is_unused:
                 del self._quotas[name]
@@ -161,7 +190,8 @@ class Quotas:
             quota.throttle = min(PROBE_LIMIT, self._normal_limit)
 
     def _limit(self, quota: Quota) -> int:
-        return quota.throttle or self._normal_limit
+        limit = quota.throttle or self._normal_limit
+        return min(limit, quota.held) if quota.exceeds_memory else limit
 
     def room(self, *, is_served: Callable[[str], bool]) -> ClaimSlots:
         """Return the free slots for a claim.
@@ -172,7 +202,7 @@ class Quotas:
         """
         left: dict[WaitReason, int] = {}
         for name, quota in self._quotas.items():
-            if quota.unanswered and is_served(name):
+            if quota.unanswered and is_served(name.removesuffix(LARGE_QUOTA)):
                 quota.unanswered = quota.throttle = 0
             free = left[quota_queue(name)] = max(0, self._limit(quota) - quota.held)
             left[quota_queue(name + SECOND_QUEUE)] = sys.maxsize if self._silent_us(quota) >= SILENT_AFTER_US else free
@@ -218,37 +248,43 @@ def _got_reply(answer: Answer) -> bool:
 
 
 class QuotaReservation:
-    """The quota slots held by one loaded saga."""
+    """The quota slots held by one loaded saga. The saga's size selects one of each participant's quotas."""
 
-    __slots__ = ("_held", "_quotas", "denied", "names")
+    __slots__ = ("_held", "_quotas", "_size_bytes", "_suffix", "denied", "names")
 
     def __init__(self, quotas: Quotas) -> None:
         self._quotas = quotas
         self._held: tuple[str, ...] = ()
+        self._size_bytes, self._suffix = 0, ""
         self.names: tuple[str, ...] = ()
         """The participants of the saga's pending calls."""
         self.denied: tuple[str, ...] = ()
         """Those of them whose quota was full."""
 
-    def move(self, names: tuple[str, ...]) -> None:
-        """Hold slots at exactly these participants, keeping the slots already held."""
-        if names == self.names:
+    def move(self, names: tuple[str, ...], size_bytes: int = 0) -> None:
+        """Hold slots at exactly these participants. A saga keeps its slots until it outgrows them."""
+        suffix = LARGE_QUOTA if size_bytes > LARGE_BYTES else ""
+        has_outgrown = size_bytes > self._size_bytes * GROWTH_BEFORE_LEAVING + IGNORED_GROWTH_BYTES
+        fits = suffix == self._suffix and not has_outgrown
+        if names == self.names and fits:
             return
-        before = self._held
-        for name in before:
-            if name not in names:
-                self._quotas.release(name)
+        kept = [name for name in self._held if name in names] if fits else []
+        for name in self._held:
+            if name not in kept:
+                self._quotas.release(name + self._suffix, self._size_bytes)
+        if not kept:
+            self._size_bytes, self._suffix = size_bytes, suffix
         held: list[str] = []
         denied: list[str] = []
         for name in names:
-            (held if name in before or self._quotas.acquire(name) else denied).append(name)
+            (held if name in kept or self._quotas.acquire(name + suffix, self._size_bytes) else denied).append(name)
         self.names, self._held, self.denied = names, tuple(held), tuple(denied)
 
     def admits(self, name: str) -> bool:
         """Whether the saga holds a slot at this participant or can take one now."""
         if name not in self.denied:
             return True
-        if not self._quotas.acquire(name):
+        if not self._quotas.acquire(name + self._suffix, self._size_bytes):
             return False
         self._held += (name,)
         self.denied = tuple(each for each in self.denied if each != name)
@@ -257,7 +293,7 @@ class QuotaReservation:
     @property
     def blocks_others(self) -> bool:
         """Whether other sagas wait for a slot that this one holds."""
-        return any(self._quotas.is_backlogged(name) for name in self.names)
+        return any(self._quotas.is_backlogged(name + self._suffix) for name in self.names)
 
     def waits_for(self, saga: Saga, names: tuple[str, ...]) -> WaitReason | None:
         """Return the queue to store as `Write.waits_for`.
@@ -265,25 +301,30 @@ class QuotaReservation:
         A saga with several participants continues at those with free slots. If none has any, it queues for the first.
         Otherwise it would be loaded and unloaded in a loop, delaying other sagas.
         """
-        is_queued = len(names) == 1 or (names and all(map(self._is_contended, names)))
+        suffix = LARGE_QUOTA if state_bytes(saga) > LARGE_BYTES else ""
+        is_queued = len(names) == 1 or (
+            names and all(name in self.denied or self._quotas.is_backlogged(name + suffix) for name in names)
+        )
         if is_queued and waits_only_for_calls(saga):
-            return quota_queue(names[0])
+            return quota_queue(names[0] + suffix)
         if len(names) == 1 and waits_while_participant_replies(saga):
-            return quota_queue(names[0] + SECOND_QUEUE)
+            return quota_queue(names[0] + suffix + SECOND_QUEUE)
         return None
 
+    @property
+    def quotas(self) -> tuple[str, ...]:
+        """The names of the quotas that the saga holds or waits for."""
+        return tuple(name + self._suffix for name in self.names)
+
     def silent_us(self, name: str) -> int | None:
-        return self._quotas.silent_us(name)
+        return self._quotas.silent_us(name + self._suffix)
 
     def record_answer(self, name: str, answer: Answer) -> None:
-        self._quotas.record_answer(name, answer)
+        self._quotas.record_answer(name + self._suffix, answer)
 
     def release(self) -> None:
         """Release all slots. Idempotent."""
         self.move(())
-
-    def _is_contended(self, name: str) -> bool:
-        return name in self.denied or self._quotas.is_backlogged(name)
 
 
 def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory) -> tuple[str, ...]:

@@ -212,10 +212,9 @@ class Supervisor:
             counted: Whether it counts against the memory budget. One that a client's request loads does not.
         """
         definition = await self._definition_of(stored.saga)
-        names = quota_names(stored.saga, definition, self._context.directory)
+        reservation = QuotaReservation(self._quotas)
         if stored.saga.id not in self._tasks and not self._stopping:
-            reservation = QuotaReservation(self._quotas)
-            reservation.move(names)
+            reservation.move(quota_names(stored.saga, definition, self._context.directory), state_bytes(stored.saga))
             if counted:
                 self._context.memory.add(stored.saga.id, stored.saga)
             session = stored.saga.client
@@ -223,7 +222,7 @@ class Supervisor:
             adopted = Adopted(self._context.event_context(), handover_time)
             work = self._register(stored, definition, adopted, (), reservation=reservation)
             self._tasks[stored.saga.id] = asyncio.create_task(work, name=f"saga {stored.saga.id}")
-        return names
+        return reservation.quotas
 
     async def stop(self, grace_s: float) -> None:
         """Unload idle sagas, give calls in flight `grace_s` seconds, then cancel them."""

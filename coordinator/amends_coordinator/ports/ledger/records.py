@@ -163,12 +163,14 @@ class ClaimQuota:
     """How many more sagas may be loaded per queue (`Write.waits_for`): `each`, unless `left` has an entry.
 
     Small and large sagas (see `sizes`) are taken until their total size reaches `small_bytes` and `large_bytes`.
+    A saga above `largest_bytes` is skipped.
     """
 
     each: int
     left: Mapping[WaitReason, int] = field(default_factory=lambda: MappingProxyType({}))
     small_bytes: int = sys.maxsize
     large_bytes: int = sys.maxsize
+    largest_bytes: int = sys.maxsize
 
 
 class Claimed(list[StoredSaga]):
@@ -176,13 +178,17 @@ class Claimed(list[StoredSaga]):
 
     Attributes:
         has_more: A limit ended the claim, so another one may find further sagas.
-        skipped_large: A large saga was due and was left in the ledger.
+        skipped_large: A large saga was due and was left in the ledger, because `large_bytes` was used up.
+        skipped_oversized: A saga above `largest_bytes` was due.
     """
 
-    def __init__(self, sagas: Iterable[StoredSaga], *, has_more: bool, skipped_large: bool) -> None:
+    def __init__(
+        self, sagas: Iterable[StoredSaga], *, has_more: bool, skipped_large: bool, skipped_oversized: bool = False
+    ) -> None:
         super().__init__(sagas)
         self.has_more = has_more
         self.skipped_large = skipped_large
+        self.skipped_oversized = skipped_oversized
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
