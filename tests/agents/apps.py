@@ -101,21 +101,68 @@ async def own(name: str, tag: str):
 class Custom(BaseAgent):
     """Calls its sub-agents in order. It records no state and ignores pauses."""
 
+    held: list = []  # noqa: RUF012 - Pydantic copies it
+    """Children that are not in `sub_agents`."""
+
+    def event(self, ctx, **actions):
+        actions = EventActions(**actions)
+        return Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)
+
     async def _run_async_impl(self, ctx):
-        for agent in self.sub_agents:
+        if self.held and WORLD[-1].counts["kills"] and WORLD[-1].case.resume is True:
+            WORLD[-1].excuses.add("another choice after a crash")  # Finished models run again.
+        for agent in self.held or self.sub_agents:
             async for event in agent.run_async(ctx):
                 yield event
 
 
 class Choosing(Custom):
-    """Chooses a step each time that it starts, without a look at the state that it has yielded."""
+    """Repeats its first step, and then chooses one each time that it starts."""
 
     async def _run_async_impl(self, ctx):
+        await own(f"{self.name}_first", "same")
         await own(self.name, choice := WORLD[-1].choice())
-        actions = EventActions(state_delta={self.name: choice})
-        yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)
+        yield self.event(ctx, state_delta={self.name: choice})
         async for event in super()._run_async_impl(ctx):
             yield event
+
+
+class Routing(Custom):
+    """Chooses a stage outside `sub_agents` each time that it starts. It may yield, and ignore, an `agent_state`."""
+
+    async def _run_async_impl(self, ctx):
+        WORLD[-1].excuses |= {"an ignored agent_state"} if self.name in WORLD[-1].checkpoints else set()
+        await own(f"{self.name}_first", "same")
+        name = f"{self.name}_{WORLD[-1].choice()}"
+        async for event in saga_stage(work, name=name, request=lambda state: Job(self.name)).run_async(ctx):
+            yield event
+        async for event in super()._run_async_impl(ctx):
+            yield event
+        if int(self.name[-1]) % 2 and not WORLD[-1].open_questions():
+            WORLD[-1].checkpoints.add(self.name)
+            yield self.event(ctx, agent_state={"chosen": name})
+
+
+class Continuing(Custom):
+    """Keeps its progress in a database of its own. It calls `keep` only if the sequence requires that."""
+
+    async def _run_async_impl(self, ctx):
+        world = WORLD[-1]
+        for part in (f"{self.name}_first", *self.sub_agents, self.name):
+            name, is_paused = f"{part}_own" if isinstance(part, str) else part.name, False
+            if name in world.database:
+                current_saga().keep(*[name] * (world.case.resume == "rerun"))
+                continue
+            if isinstance(part, str):
+                await own(part, "own")
+            else:
+                async for event in part.run_async(ctx):
+                    yield event
+                    is_paused |= bool(event.long_running_tool_ids)
+            if is_paused:
+                return
+            world.database.add(name)
+            await world.may_die()
 
 
 class Model(BaseLlm):
@@ -248,8 +295,12 @@ def build(world, node, client):
     if node.kind == "loop":
         children += [model_agent(world, Node("model", f"{node.name}_exit"), exit_at=node.iterations)] * node.exits
         return LoopAgent(name=node.name, sub_agents=children, max_iterations=5 if node.exits else node.iterations)
-    kind = {"sequential": SequentialAgent, "parallel": ParallelAgent, "custom": Custom, "choosing": Choosing}[node.kind]
-    return kind(name=node.name, sub_agents=children)
+    if node.kind == "holding":
+        return Custom(name=node.name, held=children)
+    custom = {"custom": Custom, "choosing": Choosing, "routing": Routing, "continuing": Continuing}
+    return {"sequential": SequentialAgent, "parallel": ParallelAgent, **custom}[node.kind](
+        name=node.name, sub_agents=children
+    )
 
 
 def build_app(world, client):
@@ -263,6 +314,7 @@ def build_app(world, client):
         sub_agents=[build(world, each, client) for each in case.tree.children],
         after_commit=after("confirmation"),
         after_rollback=after("apology"),
+        resume=case.resume,
         idle_timeout=IDLE_TIMEOUT,
         saga_timeout=timedelta(days=1),
     )

@@ -1,5 +1,7 @@
-"""ADK runs an unfinished custom agent again from its start. Of two different choices, at most one commits."""
+"""ADK runs an unfinished custom agent again from its start. It never commits two choices without a warning."""
 
+import asyncio
+from contextlib import aclosing, suppress
 from typing import Any
 
 import pytest
@@ -12,18 +14,28 @@ from tests.agents.chat import Job, agent, effects, hooks, rehearsed, work
 from tests.agents.test_inputs import pause
 from tests.agents.test_stages import COMMITTED
 
-UNDONE = ("compensated", ["tea", "undo tea"])
+FORMS = [True, "rerun"]
+
+
+def is_undone(status):
+    undone = [each.removeprefix("undo ") for each in effects if each.startswith("undo ")]
+    return status == "compensated" and "tea" in undone and 2 * len(undone) == len(effects)
+
+
+def warned(caplog):
+    """Return the text of the warnings about skipped steps."""
+    return " ".join(each.partition("did not request again: ")[2].partition(";")[0] for each in caplog.messages).strip()
 
 
 class Coded(BaseAgent):
-    """Runs `code`, which yields a dict to change the state, actions to send them, or a sub-agent's name to run it."""
+    """Runs `code`, which yields a dict to change the state, actions to send them, or an agent or its name to run it."""
 
     code: Any
 
     async def _run_async_impl(self, ctx):
         async for each in self.code(ctx.session.state):
-            if isinstance(each, str):
-                async for event in self.find_agent(each).run_async(ctx):
+            if isinstance(each, str | BaseAgent):
+                async for event in (self.find_agent(each) if isinstance(each, str) else each).run_async(ctx):
                     yield event
             else:
                 actions = EventActions(state_delta=each) if isinstance(each, dict) else each
@@ -42,38 +54,128 @@ def changes(key):
     return lambda event: key in event.actions.state_delta
 
 
-@pytest.mark.parametrize("how", ["own step", "new key", "agent state", "stage", "tool", "nested"])
-@pytest.mark.parametrize("pauses", [False, True])
-@pytest.mark.parametrize("second", ["tea", "cup"])
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["own step", "agent state", "stage", "tool", "nested", "held stage", "held tool"])
+@pytest.mark.parametrize(("second", "pauses"), [("tea", True), ("cup", True), ("cup", False)])
+@pytest.mark.parametrize("resume", FORMS)
 @rehearsed
-async def test_restarted_agent_commits_one_choice_or_none(chat, how, pauses, second):
+async def test_restarted_agent_never_commits_two_choices_silently(chat, caplog, how, pauses, second, resume):
     choices = iter(["tea", second])
 
     async def code(state):
+        await buy("first")  # The second run rejoins its path and reads its progress before it chooses.
+        state.get("chosen")
         name = next(choices)
-        if how in ("stage", "tool", "nested"):
-            yield f"{name}_group" if how == "nested" else name
-        else:
+        if how in ("own step", "agent state"):
             await buy(name)
+        else:
+            yield options[name]
         if how == "agent state":
             yield EventActions(agent_state={"choice": name})
-        yield {"chosen": True, name if how == "new key" else "choice": name}
+        yield {"chosen": True, "choice": name}
         if pauses:
             yield "asking"
 
-    options = [agent(name, name) if how == "tool" else buying(name) for name in ("tea", "cup")]
+    options = {name: agent(name, name) if "tool" in how else buying(name) for name in ("tea", "cup")}
     if how == "nested":
-        options = [SequentialAgent(name=f"{each.name}_group", sub_agents=[each]) for each in options]
-    root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[*options, pause()]))
+        options = {name: SequentialAgent(name=f"{name}_group", sub_agents=[each]) for name, each in options.items()}
+    children = [] if "held" in how else options.values()
+    root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[*children, pause()]), resume=resume)
     await chat.start(root, True, kill=changes("never" if pauses else "chosen"))
     status, reason = await (chat.answer(0) if pauses else chat.resume())
-    assert (status, effects) == (("committed", ["tea"]) if second == "tea" else UNDONE)
-    assert second == "tea" or "buyer started again" in reason
+    if second == "tea":
+        assert (status, effects, warned(caplog)) == ("committed", ["first", "tea"], "")
+    elif pauses or resume == "rerun":
+        assert is_undone(status)
+        assert "started again" in reason
+    else:  # An agent that continues midway would do the same.
+        assert (status, effects) == ("committed", ["first", "tea", "cup"])
+        assert warned(caplog).startswith("work_" if "tool" in how else "tea")
+
+
+@pytest.mark.parametrize("second", ["tea", "cup"])
+@pytest.mark.parametrize("resume", FORMS)
+@rehearsed
+async def test_agent_state_does_not_hide_a_sub_agents_step(chat, caplog, second, resume):
+    choices = iter(["tea", second])
+
+    async def code(state):
+        yield next(choices)
+        yield EventActions(agent_state={"done": True}, state_delta={"done": True})
+
+    root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[buying("tea"), buying("cup")]), resume=resume)
+    await chat.start(root, True, kill=changes("done"))
+    status, _ = await chat.resume()
+    assert is_undone(status) if resume == "rerun" else warned(caplog).startswith("tea_")
+
+
+@pytest.mark.parametrize("stop", ["unfinished sub-agent", "interrupted step", "interrupted stage"])
+@rehearsed
+async def test_visible_change_of_branch_rolls_back_by_default(chat, stop):
+    choices = iter(["tea", "cup"])
+
+    async def code(state):
+        yield next(choices)
+        if stop == "interrupted step":
+            await buy("wrap")
+        yield "wrap"
+
+    hooks["never" if "sub-agent" in stop else "wrap"] = chat.kill
+    buyer = Coded(name="buyer", code=code, sub_agents=[agent("tea", "tea"), agent("cup", "cup"), buying("wrap")])
+    await chat.start(chat.sequence(buyer), True, kill=lambda event: "sub-agent" in stop and chat.responses())
+    status, reason = await chat.resume()
+    assert is_undone(status)
+    assert "buyer started again" in reason
+
+
+@pytest.mark.parametrize("second", ["tea", "cup"])
+@rehearsed
+async def test_keep_of_a_sub_agent_leaves_out_the_steps_that_it_skipped(chat, second):
+    choices, database = iter(["tea", second]), []
+
+    async def inner(state):
+        await buy(next(choices))
+        yield {"chosen": True}
+
+    async def outer(state):
+        if database:
+            current_saga().keep("inner")
+        else:
+            yield "inner"
+            database.append("inner")
+        yield {"done": True}
+
+    buyer = Coded(name="buyer", code=outer, sub_agents=[Coded(name="inner", code=inner)])
+    await chat.start(chat.sequence(buyer, resume="rerun"), True, kill=changes("chosen"))
+    database.clear()
+    await chat.resume(kill=changes("done"))
+    status, _ = await chat.resume()
+    assert (status, effects) == ("committed", ["tea"]) if second == "tea" else is_undone(status)
+
+
+@pytest.mark.parametrize("child", ["left early", "with a callback"])
+@rehearsed
+async def test_rerun_knows_the_owner_of_a_step_that_follows_a_sub_agent(chat, child):
+    choices = iter(["tea", "cup"])
+
+    class Buyer(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            async with aclosing(self.sub_agents[0].run_async(ctx)) as events:
+                async for event in events:
+                    yield event
+                    if child == "left early":
+                        break
+            await buy(next(choices))
+            yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=EventActions(state_delta={"x": 1}))
+
+    advisor = agent("advisor", after_agent_callback=(lambda **_: None) if "callback" in child else None)
+    await chat.start(chat.sequence(Buyer(name="buyer", sub_agents=[advisor]), resume="rerun"), True, kill=changes("x"))
+    assert is_undone((await chat.resume())[0])
 
 
 @pytest.mark.parametrize("crashes_again", [False, True])
 @rehearsed
-async def test_choice_that_is_withdrawn_does_not_commit(chat, crashes_again):
+async def test_rerun_does_not_commit_a_withdrawn_choice(chat, crashes_again):
     choices = iter(["tea", "", ""])
 
     async def code(state):
@@ -82,9 +184,60 @@ async def test_choice_that_is_withdrawn_does_not_commit(chat, crashes_again):
         yield {"choice": name}
         yield "asking"
 
-    await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=[pause()])), True)
+    await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=[pause()]), resume="rerun"), True)
     await chat.answer(0, kill=changes("choice" if crashes_again else "never"))
-    assert ((await chat.resume())[0], effects) == UNDONE
+    assert is_undone((await chat.resume())[0])
+
+
+@pytest.mark.parametrize("how", ["own step", "model", "tool"])
+@pytest.mark.parametrize("stop", ["after a", "inside b"])
+@pytest.mark.parametrize(("resume", "resumable"), [(True, True), (True, False), ("rerun", True)])
+@rehearsed
+async def test_code_with_a_database_of_its_own_commits(chat, caplog, how, stop, resume, resumable):
+    database = set()
+
+    async def code(state):
+        for name in "abc":
+            if name in database:
+                current_saga().keep(*[name] * (resume == "rerun"))
+                continue
+            if how == "model":
+                yield name
+            else:
+                await buy(name)
+            database.add(name)
+            if (name, stop) == ("a", "after a"):
+                chat.kill()
+                await asyncio.Event().wait()
+
+    async def buy_all():
+        return [each async for each in code({})]
+
+    # Without a resume, a model makes its interrupted call again.
+    models = [agent(name, *[name] * (1 + (not resumable))) for name in "abc"]
+    buyer = Coded(name="buyer", code=code, sub_agents=models)
+    buyer = agent("buyer", *[("buy_all", {})] * 2, tool=buy_all) if how == "tool" else buyer
+    hooks["b" if stop == "inside b" else "never"] = chat.kill
+    await chat.start(chat.sequence(buyer, resume=resume), resumable)
+    outcome = await chat.send(*["go"] * (not resumable), invocation_id=chat.events[0].invocation_id)
+    assert (outcome, effects) == (COMMITTED, ["a", "b", "c"])
+    assert warned(caplog).startswith("work_" if how == "model" else "a") == (resume is True)
+
+
+@pytest.mark.parametrize("stop", ["between turns", "inside a turn"])
+@rehearsed
+async def test_agent_that_continues_a_loop_runs_its_sub_agent_for_each_item(chat, stop):
+    async def code(state):
+        for number in range(state.get("done", 0), 3):
+            worker.model.calls += [("work", {"name": "abc"[number]})] * ("abc"[number] not in effects)
+            yield "worker"
+            yield {"done": number + 1}
+
+    hooks["b" if stop == "inside a turn" else "never"], worker = chat.kill, agent("worker")
+    root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[worker]))
+    await chat.start(root, True, kill=changes("done" if stop == "between turns" else "never"))
+    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "c"])
+    assert sum(bool(each.actions.end_of_agent) for each in chat.events if each.author == "worker") == 3
 
 
 @pytest.mark.parametrize("owner", ["model", "sequential"])
@@ -99,7 +252,9 @@ async def test_callback_that_runs_again_commits_one_choice_or_none(chat, owner, 
     buyer = pause() if owner == "model" else SequentialAgent(name="buyer", sub_agents=[pause()])
     buyer.before_agent_callback = choose
     await chat.start(chat.sequence(buyer), True)
-    assert ((await chat.answer(0))[0], effects) == (("committed", ["tea"]) if second == "tea" else UNDONE)
+    assert ((await chat.answer(0))[0], effects) == (
+        ("committed", ["tea"]) if second == "tea" else ("compensated", ["tea", "undo tea"])
+    )
 
 
 @pytest.mark.parametrize("how", ["own step", "stage"])
@@ -109,7 +264,6 @@ async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, 
     async def code(state):
         for name in ("a", "b", "c"):
             if state.get(name):
-                current_saga().keep(*[name] * (stop == "checkpoint"))
                 continue
             if name == "b" and stop == "pause":
                 yield "asking"
@@ -177,3 +331,32 @@ async def test_state_change_of_a_restarted_agent_does_not_hide_an_interrupted_ca
     hooks["a"] = chat.kill
     await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=[agent("only", "a")])), True)
     assert (await chat.resume(), effects) == (COMMITTED, ["a"])
+
+
+@pytest.mark.parametrize("how", ["handles an error", "ends the invocation", "stops waiting"])
+@rehearsed
+async def test_custom_agent_that_finishes_in_an_unusual_way_commits(chat, how):
+    class Unusual(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            if how == "handles an error":
+                with suppress(RuntimeError):
+                    async for event in self.sub_agents[0].run_async(ctx):
+                        yield event
+            if how == "stops waiting":
+                hooks["a"] = (task := asyncio.create_task(buy("a"))).cancel
+                await asyncio.wait([task])
+                await buy("b")
+            else:
+                await buy("a")
+            ctx.end_invocation = how == "ends the invocation"
+            yield Event(author=self.name, invocation_id=ctx.invocation_id)
+
+    outcome = await chat.start(chat.sequence(Unusual(name="unusual", sub_agents=[agent("failing", ("crash", {}))])))
+    assert (outcome, effects[0]) == (COMMITTED, "a")
+
+
+@rehearsed
+async def test_nested_sequence_cannot_be_stricter_than_the_outer_one(chat):
+    status, reason = await chat.start(chat.sequence(chat.sequence(buying("a"), name="inner", resume="rerun")))
+    assert (status, effects) == ("compensated", [])
+    assert 'set resume="rerun" on the outer' in reason

@@ -8,7 +8,9 @@ EFFECTS = {"work": 1, "repeat": 1, "twice": 2, "approved": 1, "own": 1}
 """How often each kind of call takes effect. `repeat` and `twice` are the same call in two turns."""
 QUESTIONS = ("approved", "confirm", "wait", "pending", "login")
 FAILURES = ("raise", "reject", "swallowed", "model_error", "abort", "escalate", "end_invocation")
-CONTAINERS = ("sequential", "parallel", "loop", "sequence", "custom")
+CONTAINERS = ("sequential", "parallel", "loop", "sequence", "custom", "holding")
+RESTARTING = ("choosing", "routing", "continuing")
+"""Custom agents that act before they run their children. `apps.py` describes them."""
 DELEGATES = ("agent_tool", "single_turn", "task")
 PLACES = ("root", "root", "sequential", "parallel", "loop", "workflow", "workflow", "transfer")
 
@@ -25,8 +27,8 @@ class Call:
 @dataclass
 class Node:
     kind: str
-    """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage), "choosing" (a custom agent
-    that calls a step, yields state and runs its children) or one of `CONTAINERS`."""
+    """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage), or one of `CONTAINERS`
+    and `RESTARTING`."""
     name: str
     children: list["Node"] = field(default_factory=list)
     turns: list[list[Call]] = field(default_factory=list)
@@ -44,6 +46,7 @@ class Case:
     streaming: bool
     reuses_ids: bool
     must_fail: bool
+    resume: bool | str
 
 
 class Generator:
@@ -55,7 +58,9 @@ class Generator:
     def case(self):
         tree = Node("sequence", "order", [self.node(2) for _ in range(self.random.randint(1, 3))])
         streaming, reuses_ids = self.random.random() < 0.2, self.random.random() < 0.3
-        return Case(tree, self.place, self.resumable, streaming, reuses_ids, self.must_fail)
+        return Case(
+            tree, self.place, self.resumable, streaming, reuses_ids, self.must_fail, self.random.choice([True, "rerun"])
+        )
 
     def name(self, kind):
         return f"{kind}_{next(self.numbers)}"
@@ -64,7 +69,7 @@ class Generator:
         kind = self.random.choice(
             ["model"] * 4
             + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable)]
-            + ["choosing"] * (depth > 0 and not looped and not delegated)
+            + list(RESTARTING) * (depth > 0 and not looped and not delegated)
             + list(CONTAINERS) * (depth > 0)
         )
         if kind == "model":
@@ -72,7 +77,7 @@ class Generator:
         node = Node(kind, self.name(kind))
         if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
             node.iterations, node.exits = 2, not looped and self.random.random() < 0.5
-        if kind in (*CONTAINERS, "choosing"):
+        if kind in (*CONTAINERS, *RESTARTING):
             looped |= kind == "loop"
             node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]
         return node
@@ -85,6 +90,8 @@ class Generator:
                 self.must_fail = False
                 turn.append(self.call(depth, looped, delegated))
                 turn[-1].must_fail = self.must_fail
+            if any(each.kind == "end_invocation" for each in turn):  # ADK sets the same flag for a credential request.
+                turn = [each for each in turn if each.kind != "login"]
             tasks = [each for each in turn if each.kind == "task"]
             node.turns.append(turn := tasks[:1] or turn)  # ADK tells models to call a task alone.
             self.must_fail = must_fail or any(each.must_fail for each in turn)
@@ -132,7 +139,8 @@ def calls_of(node):
 def intended_effects(tree):
     effects = Counter()
     for node, times in walk(tree):
-        effects[node.name] += times * (node.kind in ("stage", "asking", "planned", "choosing"))
+        effects[node.name] += times * (node.kind in ("stage", "asking", "planned", *RESTARTING))
+        effects[f"{node.name}_first"] += times * (node.kind in RESTARTING)
         for call in calls_of(node):
             effects[call.name] += times * EFFECTS.get(call.kind, 0)
     return +effects

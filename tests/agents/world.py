@@ -3,10 +3,12 @@
 import asyncio
 import logging
 import random
+import re
 import warnings
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
+from unittest.mock import patch
 
 from google.adk.agents.run_config import RunConfig, StreamingMode
 from google.adk.errors import StaleSessionError
@@ -30,6 +32,7 @@ class World:
         self.case = Generator(self.random).case()
         self.store, self.process, self.log, self.problems = {}, None, [], []
         self.effects, self.mails, self.tags = {}, {}, {}
+        self.database, self.checkpoints, self.warned = set(), set(), set()
         self.finished, self.counts = Counter(), Counter()
         self.kills_left = self.random.choice([0, 1, 2, 4])
         self.kill_chance = self.random.choice([0.01, 0.03, 0.1])
@@ -73,6 +76,11 @@ class World:
         self.counts["next"] += 1
         if stored_session(self.store).state.get("saga_status") == "running" and not self.process.dead:
             self.problems.append("the agent after the sequence ran while the saga was open")
+
+    def warn(self, message, *arguments, **options):
+        self.log.append(text := message % arguments)
+        if found := re.search("did not request again: (.*);", text):
+            self.warned.update(found[1].split(", "))
 
     def resumes(self, context):
         return context.get_invocation_context().is_resumable
@@ -236,7 +244,16 @@ class World:
             self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")
             return status
         intended = intended_effects(self.case.tree)
-        self.check(effects == intended, f"extra effects: {effects - intended}; missing: {intended - effects}")
+        # With resume=True, code that chose again may leave extra effects, but a warning must name their steps.
+        may_differ = self.case.resume is True and self.excuses & {
+            "another choice after a crash",
+            "an ignored agent_state",
+        }
+        named = Counter(name for (_, step), name in self.effects.items() if may_differ and step in self.warned)
+        extra, missing = effects - intended - named, intended - effects
+        self.check(not extra and not missing, f"extra effects: {extra}; missing: {missing}")
+        self.check(self.case.resume is True or not self.warned, f"a rerun committed skipped steps: {self.warned}")
+        self.counts["warned"] += bool(self.warned)
         self.check(not self.excuses & {"planted failure", "decline"}, f"it committed after {self.excuses}")
         self.check(not self.open_questions(), "it committed with an open question")
         for node, times in walk(self.case.tree):
@@ -270,7 +287,7 @@ def run_seed(seed):
     WORLD[:] = [world]
     logging.disable(logging.CRITICAL)  # ADK logs every planted failure.
     try:
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), patch.object(logging.getLogger("amends.adk"), "warning", world.warn):
             warnings.filterwarnings("ignore", ADK_WARNINGS)
             run(scenario, seed=seed, longest=timedelta(hours=3))
     except StuckError as error:

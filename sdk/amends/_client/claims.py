@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Awaitable, Callable, Generator, Iterable
 from contextlib import contextmanager
 
 from amends.errors import CoordinatorUnavailableError
@@ -23,6 +23,8 @@ class Claims:
         """Called with each claimed step, in the task that claims it."""
         self.guard: Callable[[str], None] | None = None
         """Called with each step before its request is sent. It raises to refuse the step."""
+        self.recorder: Callable[[str], Awaitable[None]] | None = None
+        """Awaited with each step that has succeeded, before the code that requested it continues."""
         self._claimed: set[str] = set()
         self._unseen: dict[str, None] = {}
         self._running: Counter[str] = Counter()
@@ -41,6 +43,10 @@ class Claims:
             self._claimed.add(name)
             if self.listener:
                 self.listener(name)
+
+    async def record(self, name: str) -> None:
+        if self.recorder:
+            await self.recorder(name)
 
     @contextmanager
     def requesting(self, name: str, *, may_outlive: bool) -> Generator[None]:

@@ -131,6 +131,7 @@ class DrivenSaga(SagaReferences, ABC):
                     raise StepRejected(failure_of(response.rejection))
                 if response.intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED):
                     self._claims.claim([name])
+                    await self._claims.record(name)
                     return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
                 await asyncio.sleep(max(0.0, sent_s + PROBE_WAIT_S - session.now()))  # never poll in a tight loop
 

@@ -116,6 +116,7 @@ class OpenSaga(DrivenSaga):
             async with self._effects.announced(request, undo.method.request) as effect:
                 self._claims.claim([name])
                 yield effect
+            await self._claims.record(name)
 
     async def _enter(self) -> None:
         self._claims.inherit(await self._session.open())

@@ -13,7 +13,7 @@ from google.genai import types
 
 from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._history import RESTORED, descendants
-from amends.adk._own_steps import record_steps, watched_agent_states
+from amends.adk._own_steps import judge_skipped, record_steps
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._tool import declined
 from amends.adk._watcher import SKIP, WAIT, WATCHER, ended_invocation, is_interruption, model_failure, observe
@@ -60,8 +60,10 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
                 if run.is_cut_off:  # A callback may have turned the error into a result, which a resume would trust.
                     return
                 record_steps(run, event)
+                await judge_skipped(run, event)
                 _move_restored(restored, event)
-                yield without_transfer(event) if run.ctx.node_path else event
+                async with run.writing:
+                    yield without_transfer(event) if run.ctx.node_path else event
                 if event.get_function_responses() and (calls := stalled.pop(event.branch, None)):
                     move_to_end(run.ctx.session.events, calls)
                 if must_stop or await _must_stop(run):
@@ -95,7 +97,7 @@ def _prepare(run: Run) -> dict[str | None, Event]:
     run.ctx = run.ctx.model_copy(
         update={
             "plugin_manager": PluginManager([WATCHER, *others]),
-            "agent_states": watched_agent_states(run, {**run.progress.states, name: own}),
+            "agent_states": {**run.progress.states, name: own},
             "end_of_agents": dict.fromkeys(+run.progress.ends, True),
         }
     )
@@ -121,7 +123,7 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
         calls = _calls_of(run, [agent])
         if any(each.is_open for each in calls):
             return
-        if reason := _unfinished_call(agent, calls) or (skipped_stage(run) if is_outermost else ""):
+        if reason := _unfinished_call(run, agent, calls) or (skipped_stage(run) if is_outermost else ""):
             await run.fail(reason)
             return
         finished = [*finished, agent.name]
@@ -152,10 +154,12 @@ def _calls_of(run: Run, agents: Sequence[BaseAgent]) -> list[ToolCall]:
     return [each for each in run.history.calls() if each.owner not in others]
 
 
-def _unfinished_call(agent: BaseAgent, calls: list[ToolCall]) -> str:
+def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall]) -> str:
+    # A custom agent has caught the exception. ADK then drops the results of the calls beside it too.
+    handled = {each.event.id for each in calls if each.call.id in run.raised and not each.responded}
     for each in calls:
-        has_model = isinstance(agent.find_agent(each.owner), LlmAgent)
-        if has_model and (each.blocked or not (each.responded or each.caller)):
+        has_model = isinstance(agent.find_agent(each.owner) or run.adopted.get(each.owner), LlmAgent)
+        if has_model and each.event.id not in handled and (each.blocked or not (each.responded or each.caller)):
             return f"{each.event.author} ended before its call of {each.call.name} had a result"
     return ""
 
@@ -170,8 +174,8 @@ def _intercept(run: Run, event: Event) -> bool:
         return True
     if event.content is WAIT:
         questions = run.history.questions()
-    elif event.actions.end_of_agent and (agent := run.sequence.find_agent(event.author)):
-        questions = [each for each in run.history.questions() if agent.find_agent(each.owner)]
+    elif event.actions.end_of_agent:
+        questions = [each for each in run.history.questions() if run.is_below(each.owner, event.author)]
     else:
         return False
     if questions:

@@ -1,89 +1,108 @@
-"""Records which steps of the user's own code, requested through `current_saga()`, belong to finished work.
+"""Records the steps that the user's own code requests through `current_saga()`, and judges those that it skips.
 
 Their names do not say who requested them. So the event that completes a tool call, a callback or a part of a custom
-agent lists them. A resumed run keeps the listed steps, unless `Restarts` finds that an agent has replaced one. It must
-request the others again, or its commit rolls back.
+agent lists them. An event also records each result before the code gets it. Without that event,
+the code cannot have known that the step was done.
 """
 
 from __future__ import annotations
 
+import logging
 from contextvars import ContextVar
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.llm_agent import LlmAgent
+from google.adk.events import Event
 
-from amends.adk._history import OWN_STEPS, ancestors
-from amends.adk._restarts import AGENT_STATE, is_custom
-from amends.adk._run import DELEGATE
+from amends.adk._append import append_event
+from amends.adk._history import DROPPED, OWN_STEPS, PATH, RECEIVED, ancestors
+from amends.adk._restarts import Path, is_custom, path_of
+from amends.adk._run import DELEGATE, Requester
 from amends.adk._steps import call_of
-from amends.adk._watched_dict import WatchedDict
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent
-    from google.adk.events import Event, EventActions
+    from google.adk.events import EventActions
 
     from amends.adk._run import Run
 
+log = logging.getLogger("amends.adk")
+
 _OWNER: ContextVar[tuple[BaseAgent | None, EventActions | None]] = ContextVar("amends_adk_owner", default=(None, None))
 """The agent whose own code or `before_agent_callback` is running, or the actions of an `after_agent_callback`."""
-_CHOOSERS: ContextVar[tuple[str, ...]] = ContextVar("amends_adk_choosers", default=())
-"""The custom agents around the running code. Inside a tool call, those around the call."""
+_RUNNING: ContextVar[tuple[BaseAgent, ...]] = ContextVar("amends_adk_running", default=())
+"""The agents around the running code, outermost first. Inside a tool call, those around the call."""
 
 
-def agent_started(agent: BaseAgent) -> None:
+def is_attached(run: Run, agent: BaseAgent) -> bool:
+    """Return whether `sub_agents` lead from the sequence to an agent."""
+    return any(each.name == run.sequence.name for each in ancestors(agent))
+
+
+def _callers(run: Run, agent: BaseAgent) -> tuple[BaseAgent, ...]:
+    """Return the agents that run an agent. ADK knows no parent of one that a custom agent holds in a field."""
+    parents, running = tuple(reversed(list(ancestors(agent)))), _RUNNING.get()
+    names = [each.name for each in parents]
+    if run.sequence.name in names:
+        return parents[names.index(run.sequence.name) :]
+    root = [*names, agent.name][0]
+    names = [each.name for each in running]
+    running = running[: names.index(root)] if root in names else running
+    while running and not is_custom(running[-1]):  # A callback has skipped it, so its end was not reported.
+        running = running[:-1]
+    return (*running, *parents)
+
+
+def _path(agents: tuple[BaseAgent, ...]) -> Path:
+    return tuple(path_of(each)[-1] for each in agents)
+
+
+def agent_reached(run: Run, agent: BaseAgent) -> None:
+    run.restarts.paths[agent.name] = _path((*_callers(run, agent), agent))
+
+
+def agent_started(run: Run, agent: BaseAgent) -> None:
     _OWNER.set((agent, None))
-    _set_choosers([agent, *ancestors(agent)])
+    if DELEGATE.get() is None:
+        _RUNNING.set((*_callers(run, agent), agent))
 
 
 def model_called() -> None:
     _OWNER.set((None, None))
 
 
-def agent_ended(agent: BaseAgent, actions: EventActions) -> None:
+def agent_ended(run: Run, agent: BaseAgent, actions: EventActions) -> None:
     parent = next(iter(ancestors(agent)), None)
-    _set_choosers([*ancestors(agent)])
+    if DELEGATE.get() is None:
+        _RUNNING.set(callers := _callers(run, agent))
+        parent = callers[-1] if callers else parent
     if agent.after_agent_callback:
         _OWNER.set((None, actions))
     else:
         _OWNER.set((None if isinstance(parent, LlmAgent) else parent, None))
 
 
-def _set_choosers(agents: list[BaseAgent]) -> None:
-    if DELEGATE.get() is None:
-        _CHOOSERS.set(tuple(each.name for each in agents if is_custom(each)))
+def _requester() -> str:
+    """Return the name of the agent, or the digest of the tool call, whose own code is running."""
+    delegate, agent = DELEGATE.get(), _OWNER.get()[0] or next(filter(is_custom, _RUNNING.get()[-1:]), None)
+    return delegate.call if delegate else agent.name if agent else ""
 
 
 def step_requested(run: Run, name: str) -> None:
-    """Refuse a new step of an agent that has started again and may have chosen differently."""
-    owner = None if DELEGATE.get() else _OWNER.get()[0]
-    if reason := run.restarts.request(name, {*_CHOOSERS.get(), owner.name if owner else ""}):
+    """Refuse a step of code that has started again and has visibly chosen differently."""
+    run.requested.add(name)
+    reason = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
+    if reason and not run.is_strict:
         run.failure = run.failure or reason
         raise AmendsError(reason)
 
 
-def watch_state(run: Run) -> None:
-    """Tell `Restarts` which keys of the session's state the code of a restarted agent reads."""
-    if run.restarts.has_skipped:
-        run.ctx.session.state = WatchedDict(run.ctx.session.state, partial(_key_read, run))
-
-
-def watched_agent_states(run: Run, states: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    def on_read(name: str) -> None:
-        if (owner := _OWNER.get()[0]) and owner.name == name:
-            _key_read(run, AGENT_STATE)
-
-    return WatchedDict(states, on_read) if run.restarts.has_skipped else states
-
-
-def _key_read(run: Run, key: str) -> None:
-    if DELEGATE.get() is None and (owner := _OWNER.get()[0]):
-        run.restarts.read(owner.name, key)
-
-
 def step_claimed(run: Run, name: str) -> None:
-    """Note a step whose outcome the running code has received."""
+    """Note a step whose outcome the running code has received, or a step or a sub-agent that it keeps."""
+    if name not in run.requested and name not in run.steps.inherited:
+        run.saga.keep(*run.restarts.steps_of(name))
+        return
     run.restarts.keep(name)
     if call_of(name) or not run.ctx.is_resumable:
         return
@@ -91,26 +110,95 @@ def step_claimed(run: Run, name: str) -> None:
     if delegate := DELEGATE.get():
         actions = delegate.actions
     else:
-        run.unrecorded[name] = agent
-    if actions is not None:
+        run.unrecorded[name] = Requester(agent, _RUNNING.get())
+    if actions is not None and all(each.actions is not actions for each in run.ctx.session.events):
         _add(actions, name, None)
+
+
+async def record_result(run: Run, name: str) -> None:
+    """Store that the running code is about to get a step's result."""
+    delegate = DELEGATE.get()
+    is_forgotten = delegate and delegate.events and _OWNER.get()[0] is None  # An `AgentTool`'s model chose the step.
+    if call_of(name) or is_forgotten or name in run.restarts.received or run.live:
+        return
+    try:
+        await _store(run, {RECEIVED: {name: _requester()}, PATH: _path(_RUNNING.get())})
+    except Exception:
+        log.warning("the session did not record the result of step %s", name, exc_info=True)
+
+
+async def record_return(run: Run, agent: BaseAgent) -> None:
+    """Store which steps a custom agent has skipped, so that a later `keep` of that agent leaves them out."""
+    if is_custom(agent) and (skipped := run.restarts.leave(agent.name)) is not None:
+        await _store(run, {DROPPED: {agent.name: skipped}})
+
+
+async def _store(run: Run, metadata: dict[str, Any]) -> None:
+    """Add an event straight to the session service, because the running code cannot yield one here."""
+    ctx, branch = run.ctx, run.whole.first.branch
+    async with run.writing:
+        event = Event(
+            invocation_id=ctx.invocation_id, author=run.sequence.name, branch=branch, custom_metadata=metadata
+        )
+        run.known.add(event.id)
+        await append_event(ctx, event)
+        hide_records(run)
+
+
+def hide_records(run: Run) -> None:
+    """Remove the events of `_store` from this run's copy of the session. Agents look at its last event."""
+    events = run.ctx.session.events
+    events[:] = [each for each in events if {RECEIVED, DROPPED}.isdisjoint(each.custom_metadata or {})]
+
+
+async def judge_skipped(run: Run, event: Event | None) -> None:
+    """Roll back or warn if this event finishes code that has skipped steps. None stands for the commit."""
+    if run.failure or (event and event.partial):
+        return
+    skipped, reason = run.restarts.close(event)
+    if skipped and run.is_strict:
+        reason = f"code that started again did not repeat or keep these steps: {', '.join(skipped)}"
+    if reason:
+        await run.fail(reason)
+    elif skipped:
+        warn(run, f"keeps steps that restarted code did not request again: {', '.join(skipped)}")
+
+
+def warn(run: Run, problem: str) -> None:
+    advice = 'use SagaSequence(resume="rerun"), and claim finished work with current_saga().keep()'
+    log.warning("saga %s %s; %s", run.steps.saga.saga_id, problem, advice)
 
 
 def record_steps(run: Run, event: Event) -> None:
     """List the steps that this event completes. A custom agent completes them with a change of state."""
+    if event.partial:
+        return
     run.restarts.observe(event)
-    actions = event.actions
+    actions, paths = event.actions, run.restarts.paths
+    if event.author in paths and run.sequence.find_agent(event.author) is None:
+        event.custom_metadata = {**(event.custom_metadata or {}), PATH: paths[event.author]}
     is_checkpoint = actions.agent_state is not None or bool(actions.end_of_agent)
     has_progress = is_checkpoint or bool(actions.state_delta)
-    for name, agent in [] if event.partial else list(run.unrecorded.items()):
-        if (
+    for name, requester in list(run.unrecorded.items()):
+        agent = _owner(requester, event)
+        if name in actions.state_delta.get(OWN_STEPS, ()):
+            del run.unrecorded[name]
+        elif (
             agent is None
             or isinstance(agent, LlmAgent)
             or (event.author == agent.name and has_progress)
-            or (is_checkpoint and any(each.name == event.author for each in ancestors(agent)))
+            or (is_checkpoint and event.author in dict(paths.get(agent.name, ())))
         ):
             _add(actions, name, agent)
             del run.unrecorded[name]
+
+
+def _owner(requester: Requester, event: Event) -> BaseAgent | None:
+    """Return a step's agent. A custom agent may have left its sub-agent early: only that one's event rules it out."""
+    custom = next(filter(is_custom, reversed(requester.running)), None)
+    if custom is None or (custom is not requester.running[-1] and event.author == requester.running[-1].name):
+        return requester.owner
+    return custom
 
 
 def recorded_steps(run: Run) -> set[str]:

@@ -1,40 +1,46 @@
-"""Keeps an agent that ADK runs again from its start from committing two different choices.
+"""Finds the steps of earlier runs that restarted code has skipped.
 
-A resume restarts each unfinished custom agent, and the `before_agent_callback` of any unfinished agent. That code may
-skip an earlier step because the step is done, or because it now chooses another. The step counts as done if the code
-requests it, keeps it, runs its sub-agent again, reads state that it stored after the step, or first goes on to
-something that followed the step in the earlier run. Otherwise the saga rolls back before a new step is sent, so that no
-further crash can hide the second choice.
+A resume restarts each unfinished custom agent and tool, and the `before_agent_callback` of any unfinished agent. That
+code claims an earlier step if it requests it, keeps it, or runs the sub-agent's turn that added it. It may skip a step
+because the step is done, or because it now chooses another. `resume="rerun"` rolls back in both cases. `resume=True`
+rolls back only if the code has visibly left its recorded path.
+
+The skipped steps are judged before the session records that their code has finished, so that no crash can hide them.
 """
 
 from __future__ import annotations
 
-import math
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from google.adk.agents.llm_agent import LlmAgent
 from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 
-from amends.adk._history import OWN_STEPS, STEP, ancestors, descendants
+from amends.adk._history import DROPPED, OWN_STEPS, PATH, RECEIVED, STEP, ancestors, descendants, text_of
 from amends.adk._steps import call_digest, call_of
 from amends.adk._values import canonical
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.events import Event
 
-IN_DOUBT = "amends.in_doubt"
-"""On a restarted agent's event that overwrites its earlier state: the steps that it had skipped until then."""
+Path = tuple[tuple[str, bool], ...]
+"""The agents that lead to an agent, outermost first and ending with it. Each has its name and whether it is custom."""
 
-AGENT_STATE = "amends.agent_state"
-"""Stands for an agent's `agent_state` among the keys of the session's state."""
+_NO_TURN = -1
 
-_Choice = tuple[str, str]
-"""An agent, and the sub-agent that its code chose, or "" for a step of its own."""
+
+class _Choice(NamedTuple):
+    by: str
+    """An agent or a tool call, or "" for other code."""
+    child: str = ""
+    """The sub-agent that it ran, or "" for a step of its own."""
+    turn: int = 0
+    """How often the sub-agent had ended before. `_NO_TURN` if a resume does not repeat that turn."""
 
 
 @dataclass(slots=True)
@@ -43,9 +49,9 @@ class _Earlier:
 
     position: int
     """The number of the event that recorded it."""
+    path: Path
     choices: set[_Choice]
     """The choices that led to the step, and that this run has not made again."""
-    in_doubt: bool = False
 
 
 def is_custom(agent: BaseAgent) -> bool:
@@ -54,112 +60,217 @@ def is_custom(agent: BaseAgent) -> bool:
     return not is_built_in and not isinstance(agent, LlmAgent | ParallelAgent)  # pyright: ignore[reportDeprecated] - see the import
 
 
+def path_of(agent: BaseAgent) -> Path:
+    return tuple((each.name, is_custom(each)) for each in reversed([agent, *ancestors(agent)]))
+
+
 class Restarts:
-    """The steps of earlier runs that restarted code has skipped so far."""
+    """The steps and the sub-agents' turns of earlier runs, and what this run has repeated of them.
+
+    Attributes:
+        paths: By agent. An agent outside `sub_agents` is added when it runs, or from its events.
+        received: The steps whose result has reached the user's code in an earlier run.
+    """
 
     def __init__(self) -> None:
+        self.paths: dict[str, Path] = {}
+        self.received: set[str] = set()
+        self._dropped: dict[str, list[str]] = {}
+        """The steps that each custom agent had skipped when it last returned."""
         self._steps: list[str] = []
         self._earlier: dict[str, _Earlier] = {}
-        self._first: dict[_Choice, int] = {}
-        self._written: dict[tuple[str, str], object] = {}
-        self._stored_at: dict[tuple[str, str], int] = {}
-        """The number of the last event in which an agent, or one below it, stored a key."""
+        self._ends: Counter[str] = Counter()
+        self._unfinished: dict[str, int] = {}
+        """The number of the first event of each built-in agent's unfinished turn."""
+        self._to_continue: set[str] = set()
+        """The built-in agents that ADK has not ended, and that this run has not reached."""
+        self._written: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        """The state that each custom agent has written."""
+        self._inputs: dict[_Choice, dict[str, str]] = {}
+        """What a custom agent had written when a sub-agent's turn began."""
+        self._entries: Counter[str] = Counter()
+        self._requested: list[tuple[_Choice, str]] = []
 
-    def load(self, agents: Sequence[BaseAgent], events: Sequence[Event], steps: list[str], effects: list[str]) -> None:
+    def load(self, sequence: BaseAgent, events: Sequence[Event], steps: list[str], effects: list[str]) -> None:
         """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
-        self._steps, by_name = steps, {each.name: each for each in descendants(agents)}
+        self._steps, outer = steps, len(path_of(sequence)) - 1
+        self.paths = {each.name: path_of(each)[outer:] for each in descendants([sequence])}
         for position, event in enumerate(events):
-            if (agent := by_name.get(event.author)) is None:
+            metadata = event.custom_metadata or {}
+            self._dropped |= metadata.get(DROPPED, {})
+            recorded: Path = tuple((name, custom) for name, custom in metadata.get(PATH, ()))
+            self.paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)} | self.paths
+            if (path := recorded or self.paths.get(event.author)) is None:
                 continue
-            metadata, delta = event.custom_metadata or {}, event.actions.state_delta
             calls = {call_digest(event.id, each.id) for each in event.get_function_calls()}
             added = [name for name in effects if name == metadata.get(STEP) or (calls and call_of(name) in calls)]
-            for name, owner in (dict.fromkeys(added) | delta.get(OWN_STEPS, {})).items():
-                choices = _path(by_name[owner], by_name) | {(owner, "")} if owner in by_name else _path(agent, by_name)
-                self._earlier.setdefault(name, _Earlier(position, choices if name in effects else set()))
-            for name in metadata.get(IN_DOUBT, ()):
-                self._earlier[name].in_doubt = True
-            self._first = dict.fromkeys(_path(agent, by_name), position) | self._first
-            self._written |= {(agent.name, key): value for key, value in delta.items() if key != OWN_STEPS}
-            keys = delta.keys() - {OWN_STEPS}
-            self._stored_at |= {(each.name, key): position for each in (agent, *ancestors(agent)) for key in keys}
-            if event.actions.agent_state is not None:
-                self._stored_at[agent.name, AGENT_STATE] = position
-            if event.actions.end_of_agent or event.actions.agent_state is not None:
-                self._finish(agent, has_ended=bool(event.actions.end_of_agent))
+            listed: dict[str, str] = event.actions.state_delta.get(OWN_STEPS, {})
+            self.received.update(metadata.get(RECEIVED, ()), listed)
+            for name, owner in (dict.fromkeys(added, "") | listed | metadata.get(RECEIVED, {})).items():
+                if name in effects:
+                    self._add(name, position, self.paths.get(owner, path), owner, is_finished=RECEIVED not in metadata)
+            if RECEIVED not in metadata:
+                self._track(event, position, path)
+                self.close(event)
 
-    def _finish(self, agent: BaseAgent, *, has_ended: bool) -> None:
-        """Forget the choices below an agent that has recorded its progress, because a resume does not repeat them."""
-        below = {each.name for each in descendants(agent.sub_agents)}
+    def add_unlisted(self, names: Iterable[str]) -> None:
+        """Add steps that an earlier release left without a record of the code that requested them."""
+        for name in names:
+            self._earlier.setdefault(name, _Earlier(0, (), {_Choice("")}))
 
-        def is_open(choice: _Choice) -> bool:
-            return below.isdisjoint(choice) and not (has_ended and choice[0] == agent.name)
+    def _add(self, name: str, position: int, path: Path, owner: str, *, is_finished: bool) -> None:
+        own = {_Choice(owner)} if owner or not is_finished else set[_Choice]()
+        choices = {_Choice(by, child, self._ends[child]) for by, child in _pairs(path)}
+        found = self._earlier.setdefault(name, _Earlier(position, path, choices | own))
+        if not own:  # The tool or the callback that requested the step has returned.
+            found.choices = {each for each in found.choices if each.child}
 
-        self._first = {choice: position for choice, position in self._first.items() if is_open(choice)}
+    def _track(self, event: Event, position: int, path: Path) -> None:
+        """Count an event of an earlier run in the turns of the agents that lead to its author."""
+        author, actions = event.author, event.actions
+        for by, child in _pairs(path):
+            self._inputs.setdefault(_Choice(by, child, self._ends[child]), dict(self._written[by]))
+        if not dict(path).get(author, True):
+            self._unfinished.setdefault(author, position)
+            self._to_continue.add(author)
+        self._to_continue -= {author} if actions.end_of_agent else set()
+        self.observe(event)
+        is_last = STEP in (event.custom_metadata or {}) or (text_of(event) and not event.get_function_calls())
+        if actions.end_of_agent or is_last:
+            self._unfinished.pop(author, None)
+        self._ends[author] += bool(actions.end_of_agent)
+        if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
+            below = {name for name, each in self.paths.items() if name != author and author in dict(each)}
+            self._to_continue -= below
+            for name in below:
+                del self._ends[name]
+                self._unfinished.pop(name, None)
+            self._inputs = {choice: each for choice, each in self._inputs.items() if choice.child not in below}
+            for each in self._earlier.values():
+                each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
+
+    def observe(self, event: Event) -> None:
+        if dict(self.paths.get(event.author, ())).get(event.author):
+            changes = (each for each in event.actions.state_delta.items() if each[0] != OWN_STEPS)
+            self._written[event.author] |= {key: canonical(value) for key, value in changes if key[:5] != "temp:"}
+
+    def close(self, event: Event | None) -> tuple[list[str], str]:
+        """Settle the choices that no resume repeats after this event. None stands for the commit.
+
+        Returns:
+            The steps that those choices have skipped, and a reason if one of them belongs to an unfinished sub-agent.
+        """
+
+        def is_closed(choice: _Choice, step: _Earlier) -> bool:
+            if event is None:
+                return True
+            path = dict(self.paths.get(choice.by, step.path))
+            if event.actions.end_of_agent or event.author not in path:
+                return event.author in path
+            return event.actions.agent_state is not None and event.author != choice.by and not path[event.author]
+
+        skipped, reason = list[str](), ""
+        for name, step in self._earlier.items():
+            closed = {each for each in step.choices if is_closed(each, step)}
+            step.choices -= closed
+            skipped += [name] if closed else []
+            for by, child, turn in sorted(closed):
+                if child in self._unfinished and turn == self._ends[child]:
+                    reason = f"{by} started again and left {child} unfinished"
+        return skipped, reason and f"{reason}. It skipped: {', '.join(skipped)}"
+
+    def is_on_the_way(self, agent: str) -> bool:
+        """Return whether an agent's parent has yet to reach another sub-agent that it left unfinished."""
+        by, paths = self._next_turn(agent).by, (dict(self.paths[name]) for name in self._to_continue)
+        return any(by in path and agent not in path for path in paths)
+
+    def has_new_input(self, agent: str) -> bool:
+        """Return whether a custom agent has changed the state since the finished turn that this one would repeat."""
+        choice = self._next_turn(agent)
+        return (
+            choice.turn < self._ends[agent]
+            and self._inputs.get(choice, self._written[choice.by]) != self._written[choice.by]
+        )
+
+    def may_be_later_turn(self, agent: str) -> bool:
+        """Return whether a custom agent is about to repeat the first of several turns of a sub-agent."""
+        choice = self._next_turn(agent)
+        return choice.turn == 0 and choice._replace(turn=1) in self._inputs
+
+    def pass_finished_turns(self, agent: str) -> None:
+        self._entries[agent] = self._ends[agent]
+
+    def _next_turn(self, agent: str) -> _Choice:
+        by = next((by for by, child in _pairs(self.paths[agent]) if child == agent), "")
+        return _Choice(by, agent, self._entries[agent])
+
+    def enter(self, agent: str, *, is_repeat: bool) -> str:
+        """Note that an agent starts. Return a reason if its parent comes back to it from another branch.
+
+        `is_repeat` says that a finished turn is skipped or an unfinished one continues.
+        """
+        choice = self._next_turn(agent)
+        if not is_repeat:
+            self.pass_finished_turns(agent)
+            choice = self._next_turn(agent)
+        self._entries[agent] += 1
+        if choice.turn >= self._ends[agent]:
+            self._to_continue.discard(agent)
         for each in self._earlier.values():
-            each.choices = set(filter(is_open, each.choices))
+            each.choices.discard(choice)
+        began = [position for name, position in self._unfinished.items() if agent in dict(self.paths[name])]
+        if not (began and choice.by and choice.turn == self._ends[agent]):
+            return ""
 
-    def enter(self, agent: BaseAgent) -> None:
-        """Note that an agent's parent runs it."""
-        parent = next((each.name for each in ancestors(agent)), "")
-        for each in self._earlier.values():
-            each.choices.discard((parent, agent.name))
-        self._pass({parent}, lambda _, position: position < self._first.get((parent, agent.name), 0))
+        def is_later(step: str) -> bool:
+            return step not in self._earlier or self._earlier[step].position > min(began)
 
-    def request(self, name: str, agents: Container[str]) -> str:
-        """Note a step that is requested under these agents. Return a reason if it may replace a skipped one."""
-        if name not in self._steps:
-            return self._reason(agents, list(self._skipped(agents)))
+        return self._detour(choice, is_later)
+
+    def request(self, name: str, path: Path, owner: str) -> str:
+        """Note a step that `owner` requests. Return a reason if code comes back to it from another branch."""
         self.keep(name)
-        before = self._steps[: self._steps.index(name)]
-        recorded = self._earlier[name].position if name in self._earlier else math.inf
-        self._pass(agents, lambda step, position: step in before and position < recorded)
-        return ""
+        choices = [_Choice(by, child) for by, child in _pairs(path)] + [_Choice(owner)] * bool(owner)
+        reason = ""
+        if name in self._steps:
+            before = self._steps[: self._steps.index(name) + 1]
+            reason = next(filter(None, (self._detour(each, lambda step: step not in before) for each in choices)), "")
+        elif not dict(self.paths.get(owner, ())).get(owner, True) and owner in self._unfinished:
+            reason = self._reason(owner)  # The agent of this `before_agent_callback` is about to continue.
+        self._requested += [(each, name) for each in choices]
+        return reason
 
     def keep(self, name: str) -> None:
         if name in self._earlier:
             self._earlier[name].choices.clear()
 
-    @property
-    def has_skipped(self) -> bool:
-        return any(each.choices for each in self._earlier.values())
+    def steps_of(self, agent: str) -> list[str]:
+        """Return the steps of an agent and those below it, without the ones that they have skipped themselves."""
+        dropped = {name for names in self._dropped.values() for name in names}
+        return [name for name, each in self._earlier.items() if agent in dict(each.path) and name not in dropped]
 
-    def read(self, agent: str, key: str) -> None:
-        """Note that an agent's code reads a key. It then knows of the steps that came before the value."""
-        self._pass({agent}, lambda _, position: position <= self._stored_at.get((agent, key), -1))
+    def leave(self, agent: str) -> list[str] | None:
+        """Note that a custom agent has returned. Return its skipped steps, or None if they are already recorded."""
+        before, self._dropped[agent] = self._dropped.get(agent, []), self._skipped(agent)
+        return None if before == self._dropped[agent] else self._dropped[agent]
 
-    def observe(self, event: Event) -> None:
-        """Doubt the skipped steps of an agent that overwrites its own state, which may have held its choice."""
-        skipped = self._skipped({event.author})
-        changes = ((event.author, key, value) for key, value in event.actions.state_delta.items() if skipped)
-        if any(canonical(self._written.get((name, key), value)) != canonical(value) for name, key, value in changes):
-            event.custom_metadata = {**(event.custom_metadata or {}), IN_DOUBT: list(skipped)}
-            for each in skipped.values():
-                each.in_doubt = True
+    def _skipped(self, by: str) -> list[str]:
+        return [name for name, each in self._earlier.items() if any(one.by == by for one in each.choices)]
 
-    def end(self, agent: BaseAgent) -> str:
-        """Return a reason if an agent ends without a step that is in doubt."""
-        return self._reason({agent.name}, [name for name, each in self._skipped({agent.name}).items() if each.in_doubt])
-
-    def _skipped(self, agents: Container[str]) -> dict[str, _Earlier]:
-        return {name: each for name, each in self._earlier.items() if any(by in agents for by, _ in each.choices)}
-
-    def _pass(self, agents: Container[str], is_before: Callable[[str, int], bool]) -> None:
-        for name, each in self._skipped(agents).items():
-            if not each.in_doubt and is_before(name, each.position):
-                each.choices.clear()
-
-    def _reason(self, agents: Container[str], steps: list[str]) -> str:
-        if not steps:
-            return ""
-        agent = min(by for by, _ in self._earlier[steps[0]].choices if by in agents)
-        return (
-            f"{agent} started again and may have chosen differently. Code that skips finished work must read its "
-            f"progress from the state, or call current_saga().keep(). It skipped: {', '.join(steps)}"
+    def _detour(self, choice: _Choice, is_later: Callable[[str], bool]) -> str:
+        """Return a reason if code has skipped a step and requested a later one before it returned to this choice."""
+        others = (
+            step
+            for each, step in self._requested
+            if each.by == choice.by and (each.child != choice.child or not each.child)
         )
+        return self._reason(choice.by, is_later) if any(map(is_later, others)) else ""
+
+    def _reason(self, by: str, is_later: Callable[[str], bool] = lambda _: False) -> str:
+        steps, who = [name for name in self._skipped(by) if not is_later(name)], by if by in self.paths else "a tool"
+        return f"{who} started again and took another branch. It skipped: {', '.join(steps)}" if steps else ""
 
 
-def _path(agent: BaseAgent, inside: Container[str]) -> set[_Choice]:
-    """Return the choices of the sequence's custom agents that lead to an agent."""
-    pairs = pairwise([agent, *ancestors(agent)])
-    return {(parent.name, child.name) for child, parent in pairs if parent.name in inside and is_custom(parent)}
+def _pairs(path: Path) -> list[tuple[str, str]]:
+    """Return each custom agent on a path, with the sub-agent that it ran."""
+    return [(parent, child) for (parent, custom), (child, _) in pairwise(path) if custom]

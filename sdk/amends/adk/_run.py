@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -67,6 +68,16 @@ class Delegate:
     events: list[Event] = field(default_factory=list["Event"])
 
 
+@dataclass(frozen=True, slots=True)
+class Requester:
+    """Where the user's own code has requested a step."""
+
+    owner: BaseAgent | None
+    """The agent whose own code or `before_agent_callback` seemed to be running."""
+    running: tuple[BaseAgent, ...]
+    """The agents that had started and not ended, outermost first."""
+
+
 @dataclass(slots=True)
 class Run:
     """A run of the agents of a sequence, or of those that follow its outcome."""
@@ -92,14 +103,30 @@ class Run:
     """The latest turn of each agent, by invocation, branch and name."""
     delegated: list[Event] = field(default_factory=list["Event"])
     """The events of the agents that tools have run in other sessions."""
-    unrecorded: dict[str, BaseAgent | None] = field(default_factory=dict[str, "BaseAgent | None"])
-    """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet, with their agent."""
+    unrecorded: dict[str, Requester] = field(default_factory=dict[str, Requester])
+    """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet."""
     asked: dict[str, str] = field(default_factory=dict[str, str])
     """The stage behind each question of this run, by the question's id. A custom agent can drop the event."""
     staged: set[str] = field(default_factory=set[str])
     """The stages that have called their step in this run."""
     sensitive_error: Exception | None = None
     """An exception whose text may quote a sensitive field."""
+
+    requested: set[str] = field(default_factory=set[str])
+    """The steps that this run has requested."""
+    raised: set[str | None] = field(default_factory=set[str | None])
+    """The ids of the tool calls that have raised an exception. A custom agent can handle it."""
+    adopted: dict[str, BaseAgent] = field(default_factory=dict[str, "BaseAgent"])
+    """The agents outside `sub_agents` that this run has reached, and those below them."""
+    known: set[str] = field(default_factory=set[str])
+    """The ids of the events that this run has read or written, shared with its `Place`."""
+    writing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while an event is stored. Some session services take two concurrent writes for a conflict."""
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether a skipped step rolls the saga back. An earlier release did not record which steps are finished."""
+        return getattr(self.sequence, "resume", None) == "rerun" and self.lists_own_steps
 
     @property
     def sequence(self) -> BaseAgent:
@@ -124,6 +151,11 @@ class Run:
     def is_cut_off(self) -> bool:
         """Whether the run has failed and cannot roll back. A later run may continue the saga."""
         return not self.is_decided and isinstance(self.failure, CoordinatorUnavailableError | DriverReplacedError)
+
+    def is_below(self, name: str, agent: str) -> bool:
+        """Return whether `name` is `agent` or runs under it, even outside `sub_agents`."""
+        found = self.adopted.get(agent) or self.sequence.find_agent(agent)
+        return bool(found and found.find_agent(name)) or agent in dict(self.restarts.paths.get(name, ()))
 
     def redact(self, text: str) -> str:
         """Mask the responses' sensitive values in a text that a model may read."""

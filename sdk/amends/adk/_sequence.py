@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, nullcontext, suppress
@@ -11,7 +12,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import takewhile
-from typing import Any, Self, cast
+from typing import Any, Literal, Self, cast
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.context import Context
@@ -40,8 +41,16 @@ from amends.adk._history import (
     descendants,
     tool_calls,
 )
-from amends.adk._own_steps import recorded_steps, step_claimed, step_requested, watch_state
+from amends.adk._own_steps import (
+    hide_records,
+    judge_skipped,
+    record_result,
+    recorded_steps,
+    step_claimed,
+    step_requested,
+)
 from amends.adk._place import Place
+from amends.adk._restarts import is_custom
 from amends.adk._resume import load_invocation, stored_events
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
@@ -66,6 +75,9 @@ log = logging.getLogger("amends.adk")
 
 Outcome = Committed[None] | Compensated | CompensationFailed
 STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
+
+_RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
+"""How the step of a `saga_tool` ends in earlier releases."""
 
 MAX_TAKEOVERS = 3
 """How often a run takes its saga back from concurrent runs of the same invocation."""
@@ -92,6 +104,11 @@ class SagaSequence(BaseAgent):
     """Agents that run once the saga has committed. If one fails, the state key `saga_after_error` says why."""
     after_rollback: list[BaseAgent] = Field(default_factory=list[BaseAgent])
     """Agents that run once every step has been undone, like those of `after_commit`."""
+    resume: Literal[True, "rerun"] = True
+    """What happens if code that ADK starts again skips a step of its earlier run and does not `keep` it.
+
+    "rerun" rolls back and names the step. True is for code that continues midway: it commits and logs a warning.
+    """
     reraise: bool = False
     """After the last event of a rollback, raise the exception, else `SagaCompensated` or `SagaCompensationFailed`."""
     idle_timeout: timedelta = timedelta(minutes=1)
@@ -178,6 +195,8 @@ class SagaSequence(BaseAgent):
                 f"{self.name} is nested: set pivot, then, required_tools, after_commit and after_rollback on the outer "
                 "SagaSequence"
             )
+        if self.resume == "rerun" and getattr(run.sequence, "resume", None) != "rerun":
+            raise ValueError(f'{self.name} is nested: set resume="rerun" on the outer SagaSequence too')
         is_watched = WATCHER in ctx.plugin_manager.plugins  # A tool may have started a runner of its own.
         async with aclosing(in_order(run, ctx, self.sub_agents)) as events:
             async for event in events:
@@ -288,7 +307,7 @@ class SagaSequence(BaseAgent):
             labels=labels_of(ctx),
             idle_timeout=self.idle_timeout,
             timeout=self.saga_timeout,
-            resume="rerun",
+            resume=self.resume,
         )
 
     def _start(self, ctx: InvocationContext, saga_id: str) -> Event:
@@ -312,9 +331,12 @@ class SagaSequence(BaseAgent):
         if place.is_cut(record) if record else recorded.intents:
             await run.fail("the session was rewound" if record else "the session has lost the events of this saga")
             return
-        run.restarts.load(run.agents, run.history.events(), list(run.steps.inherited), run.steps.unclaimed())
+        earlier = run.history.events() if run.ctx.is_resumable else run.history.invocation()
+        run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed())
+        hide_records(run)
         _keep_finished(run)
-        watch_state(run)
+        run.known = place.known
+        run.steps.record_with(partial(record_result, run))
         run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
         async with aclosing(self._run_phase(run, place)) as events:
             async for event in events:
@@ -337,6 +359,11 @@ class SagaSequence(BaseAgent):
             missing = [name for name in missing if slug(name) not in called]
         if missing:
             await run.fail(f"required tools did not succeed: {', '.join(missing)}")
+            return
+        if unseen := [name for name in run.steps.unclaimed() if name in run.steps.inherited]:
+            await _fail_unless_rejected(run, unseen)
+        await judge_skipped(run, None)
+        if run.failure:
             return
         fresh = FreshState(run, run.ctx)
         with fresh.hiding_secrets():
@@ -472,10 +499,22 @@ def _keep_finished(run: Run) -> None:
         _is_agent_tool(run, each) for each in run.history.calls() if not each.responded
     ):
         own = {name for name in run.steps.inherited if not call_of(name)}
+        has_custom = any(map(is_custom, descendants(run.agents)))
+        run.restarts.add_unlisted(
+            name for name in run.steps.unclaimed() if name in own and (has_custom or not _RELEASED_TOOL.search(name))
+        )
+    own |= set[str]() if run.is_strict else run.restarts.received
     for name in run.steps.inherited:
         call = call_of(name)
         if name in staged or name in own or (call.startswith("t") and call not in interrupted):
             run.saga.keep(name)
+
+
+async def _fail_unless_rejected(run: Run, steps: list[str]) -> None:
+    """Roll back for interrupted steps that no run has waited for. One may have been rejected since this run began."""
+    effects = run.steps.unclaimed(await read_saga(run.saga))
+    if steps := [name for name in steps if name in effects]:
+        await run.fail(f"this run never requested or awaited these steps: {', '.join(steps)}")
 
 
 def _is_agent_tool(run: Run, call: ToolCall) -> bool:

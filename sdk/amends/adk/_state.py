@@ -142,7 +142,7 @@ class FreshState(Mapping[str, Any]):
 
     @cached_property
     def _agents(self) -> list[object]:
-        return list(_writers([*self._run.agents, self._root]))
+        return list(_writers([*self._run.agents, *self._run.adopted.values(), self._root]))
 
     def _author(self, event: Event) -> object:
         """Find an event's author. ADK's own search leaves out the agents of an `AgentTool`."""

@@ -28,7 +28,7 @@ from amends.errors import AmendsError, DefinitionError, StepRejected
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from google.protobuf.message import Message
 
@@ -196,12 +196,15 @@ class Steps:
                     found[name] = unpack(each.response, _RESPONSE_TYPES[each.method], f"the response of {each.step!r}")
         return found | self._responses
 
-    def unclaimed(self) -> list[str]:
+    def unclaimed(self, recorded: Saga | None = None) -> list[str]:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
-        return [name for name in self._claims.unclaimed() if name not in self._rejected]
+        return [name for name in self._claims.unclaimed(recorded) if name not in self._rejected]
 
     def watch(self, on_request: Callable[[str], None], on_claim: Callable[[str], None]) -> None:
         self._claims.guard, self._claims.listener = on_request, on_claim
+
+    def record_with(self, recorder: Callable[[str], Awaitable[None]]) -> None:
+        self._claims.recorder = recorder
 
     def _written(self, request: Request, number: int = 0) -> str:
         return _short(request.agent, request.action.name, canonical(request.written), number)

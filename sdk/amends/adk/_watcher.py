@@ -25,9 +25,17 @@ from amends.adk._history import (
     is_within,
     text_of,
 )
-from amends.adk._own_steps import agent_ended, agent_started, model_called
+from amends.adk._own_steps import (
+    agent_ended,
+    agent_reached,
+    agent_started,
+    is_attached,
+    model_called,
+    record_return,
+    warn,
+)
 from amends.adk._restarts import is_custom
-from amends.adk._resume import expose_call, is_loop, restore_input
+from amends.adk._resume import expose_call, is_loop, progress_in, restore_input
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
@@ -56,15 +64,15 @@ class Watcher(BasePlugin):
         if (run := CURRENT.get()) is None:
             return None
         _note_work(run, callback_context)
-        run.restarts.enter(agent)
-        marker = _hold(run, agent, callback_context) if _is_direct(run, callback_context) else None
+        marker = await _enter(run, agent, callback_context) if _is_direct(run, callback_context) else None
         if marker is None and "@" in (callback_context.branch or "").rpartition(".")[2]:
             restore_input(callback_context.session.events, callback_context.branch)
         if marker is None:
             key = (callback_context.invocation_id, callback_context.branch, agent.name)
             run.turns[key] = Turn(agent, callback_context)
-            agent_started(agent)
-            if run.ctx.is_resumable and isinstance(agent, LlmAgent) and any(map(is_custom, ancestors(agent))):
+            agent_started(run, agent)
+            is_chosen = any(map(is_custom, ancestors(agent))) or agent.name in run.adopted
+            if run.ctx.is_resumable and isinstance(agent, LlmAgent) and is_chosen:
                 expose_call(run.ctx.session.events, run.history.calls(), agent.name)
         elif marker is SKIP:
             _exit_loop(run, agent, callback_context)
@@ -78,10 +86,12 @@ class Watcher(BasePlugin):
         if turn is None:
             return
         turn.ended, is_direct = True, _is_direct(run, callback_context)
-        agent_ended(agent, callback_context.actions)
+        agent_ended(run, agent, callback_context.actions)
+        if is_direct:
+            await record_return(run, agent)
         if isinstance(agent, LlmAgent) and turn.streaming and not run.live:
             await run.fail(f"the response of {agent.name} ended before it was complete")
-        if is_direct and (reason := _unfinished(run, turn) or run.restarts.end(agent)):
+        if is_direct and (reason := _unfinished(run, turn)):
             await run.fail(reason)
         if is_direct and _exit_loop(run, agent, callback_context):
             callback_context.state["temp:saga_loop_exit"] = True  # Without a state change, ADK emits no event.
@@ -120,8 +130,10 @@ class Watcher(BasePlugin):
     async def on_tool_error_callback(
         self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context, error: BaseException
     ) -> None:
-        if (run := CURRENT.get()) and isinstance(tool, AgentTool) and isinstance(error, Exception):
-            await run.fail(error)
+        if (run := CURRENT.get()) and isinstance(error, Exception):
+            run.raised.add(tool_context.function_call_id)
+            if isinstance(tool, AgentTool):
+                await run.fail(error)
 
     async def after_tool_callback(
         self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context, result: object
@@ -182,7 +194,8 @@ def ended_invocation(run: Run, finished: BaseAgent | None = None) -> str:
     """Return a reason if an agent set `end_invocation`. ADK sets it too, to skip an agent or request a credential."""
     for turn in (each for each in run.turns.values() if not each.ended and not each.skipped):
         is_known = turn.seen or (finished and _is_direct(run, turn.context) and finished.find_agent(turn.agent.name))
-        if not is_known or not turn.context.get_invocation_context().end_invocation:
+        is_last = turn.agent is run.agents[-1] and is_custom(turn.agent)  # No agent is left to run.
+        if not is_known or not turn.context.get_invocation_context().end_invocation or (is_last and not run.is_strict):
             continue
         logins = (each for each in run.history.questions() if each.call.name == CREDENTIAL)
         if CREDENTIAL not in turn.tools and all(each.event.branch != turn.context.branch for each in logins):
@@ -221,6 +234,47 @@ def _is_in_loop(agent: BaseAgent) -> bool:
     return parent is not None and not isinstance(parent, Link) and (is_loop(parent) or _is_in_loop(parent))
 
 
+async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
+    """Match an agent's start with a turn of an earlier run. Return as `_hold` does."""
+    agent_reached(run, agent)
+    # Earlier releases ran a finished agent again, and custom agents may rely on that. They had no stages.
+    may_run_again = not run.is_strict and not any(hasattr(each, "action") for each in descendants([agent]))
+    may_run_again = may_run_again and not run.restarts.is_on_the_way(agent.name)
+    is_new = may_run_again and run.restarts.has_new_input(agent.name)
+    if not is_attached(run, agent) and agent.name not in run.adopted:
+        _adopt(run, agent)
+        is_new |= may_run_again
+    for each in descendants([agent]) if is_new else ():
+        if run.progress.ends[each.name] > 0 and (each is agent or agent.name not in run.progress.states):
+            del run.progress.ends[each.name]
+            run.ctx.end_of_agents.pop(each.name, None)
+    marker = _hold(run, agent, context)
+    if marker is SKIP and may_run_again and run.restarts.may_be_later_turn(agent.name):
+        warn(run, f"assumes that the parent of {agent.name} repeats its turns from the first, and skips finished ones")
+    if (reason := run.restarts.enter(agent.name, is_repeat=not is_new)) and not run.is_strict:
+        await run.fail(reason)
+        return SKIP
+    return marker
+
+
+def _adopt(run: Run, agent: BaseAgent) -> None:
+    """Load the progress of an agent outside `sub_agents`, since an agent above it last recorded its own."""
+    agents, events = {each.name: each for each in descendants([agent])}, run.history.events()
+    above = dict(run.restarts.paths[agent.name][:-1])
+    since = [
+        number for number, each in enumerate(events) if each.author in above and each.actions.agent_state is not None
+    ]
+    progress = progress_in(events[max(since, default=0) :], agents)
+    run.adopted |= agents
+    if not run.ctx.is_resumable:
+        return
+    run.progress.ends.update(progress.ends)
+    run.progress.exits |= progress.exits
+    run.progress.states |= progress.states
+    run.ctx.agent_states.update(progress.states)
+    run.ctx.end_of_agents.update(dict.fromkeys(+progress.ends, True))
+
+
 def _hold(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
     """Decide whether an agent has already ended, or must wait for an answer."""
     is_transfer = isinstance(agent.parent_agent, LlmAgent)
@@ -240,7 +294,7 @@ def _hold(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
     for each in questions:
         branch = (each.caller or each).event.branch
         is_parallel = not is_within(branch, context.branch) and not is_within(context.branch, branch)
-        if not (is_parallel or is_transfer or agent.find_agent(each.owner)):
+        if not (is_parallel or is_transfer or run.is_below(each.owner, agent.name)):
             run.halted = True  # A custom agent has ignored the pause.
             return WAIT
     return None
