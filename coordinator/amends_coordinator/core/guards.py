@@ -85,8 +85,12 @@ def row_is_in_doubt(step: StepPlan, action: Intent, barrier_added: bool) -> bool
     """
     if barrier_added or action.barrier_missing or action.state is IntentState.RESOLVED:
         return True
+    return step.guarantee is not Guarantee.BARRIER and not action.instances and _names_its_work(step)
+
+
+def _names_its_work(step: StepPlan) -> bool:
     call = step.call(Direction.COMPENSATION)
-    return step.guarantee is not Guarantee.BARRIER and not action.instances and (call.needs_response or call.by_key)
+    return call.needs_response or call.by_key
 
 
 def may_gain_barrier(step: StepPlan) -> bool:
@@ -94,9 +98,10 @@ def may_gain_barrier(step: StepPlan) -> bool:
     return step.compensation is not None and step.guarantee is not Guarantee.BARRIER
 
 
-def may_have_undone_nothing(answer: Answer) -> bool:
-    """Whether a compensation's OK proves nothing, because its handler may need the action's stored response."""
-    return answer.row_withheld
+def forced_undo_is_unproven(step: StepPlan, compensation: Intent, answer: Answer) -> bool:
+    """Whether an older barrier may have repeated an unknown attempt, or left its handler nothing to undo by."""
+    may_need_row = step.guarantee is Guarantee.BARRIER or not _names_its_work(step)
+    return answer.row_withheld and (may_need_row or compensation.unsettled)
 
 
 def may_have_missed_barrier(step: StepPlan, intent: Intent, action: Intent, at: EventContext) -> bool:

@@ -188,7 +188,7 @@ def give_up_lookup(draft: Draft, step: StepPlan, lookup: Intent) -> Failure | No
 def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> None:
     """Apply a compensation's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
-        if guards.may_have_undone_nothing(answer):
+        if guards.forced_undo_is_unproven(step, intent, answer):
             draft.change(unproven=True)
         draft.move(intent, IntentMove.ANSWERED_OK, response=answer.response)
         return

@@ -228,6 +228,13 @@ async def test_healthy_undeclared_barrier_supplies_the_stored_response(scene, is
     assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
 
 
+async def test_undo_by_key_after_a_restart_is_proven(scene, is_released):
+    saga = undeclared()
+    saga.steps[0].compensation.by_key = True
+    end, _ = await scene.play(saga, 5, "roll back", barrier=False, restarts=True, forgiving=True)
+    assert (type(end), end.unproven) == (Compensated, False)
+
+
 async def test_undo_without_the_stored_response_is_unproven(scene, is_released):
     end, points = await scene.play(undeclared(), 5, "roll back", barrier=False, restarts=True, forgiving=True)
     assert (type(end), end.unproven, points) == (Compensated, is_released, INITIAL_POINTS - 5 * is_released)

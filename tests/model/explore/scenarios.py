@@ -188,6 +188,7 @@ def _barriers() -> list[Scenario]:
             replace(added, operator=True, crashes=False),
             replace(added, shape="P", rounds=2),
             replace(added, unannounced=True, rounds=2, crashes=False),
+            replace(added, unannounced=True, rounds=2, crashes=False, needs_response=True),
             replace(base, redeploys=True, operator=True),
         ]
     for shape, lookup in product(("C", "P"), (False, True)):
