@@ -8,42 +8,48 @@ that changes one is refused before it can commit a saga wrongly.
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
 from contextvars import Context
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
 
+from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_config
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
-from langgraph.types import Command, Send, interrupt
+from langgraph.types import CachePolicy, Command, Interrupt, Send, interrupt
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Container, Iterable, Mapping
 
     from langgraph.checkpoint.base import CheckpointTuple
 
 TASK_KEY = "langgraph_checkpoint_ns"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
-INTERRUPT_CHANNEL, RESUME_CHANNEL = "__interrupt__", "__resume__"
+INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
 COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
 
 
-def hooks(on_question: Callable[[], object], on_call: Callable[[str, object], None]) -> dict[str, object]:
+def hooks(on_question: Callable[[int], object], on_call: Callable[[str, object], None]) -> dict[str, object]:
     """Return the `configurable` entries that make LangGraph call two functions, in the context of a running task.
 
+    They also turn off the cache of the graph and its subgraphs. A hit would skip a step or an approval, and only a run
+    shows whether a node or a `@task` has one.
+
     Args:
-        on_question: Called by an `interrupt()` that has no answer. It returns one, or None to raise `GraphInterrupt`.
+        on_question: Called by an `interrupt()` that has no answer, with the number of answers that its task has. It
+            returns an answer, or None to raise `GraphInterrupt`.
         on_call: Called with the namespace and the arguments of each `@task` call.
     """
 
     def get_null_resume(_consume: bool = False) -> object:
-        return on_question()
+        return on_question(len(get_config().get("configurable", {})["__pregel_scratchpad"].resume))
 
     def on_event(event: tuple[tuple[str, ...], str, Any]) -> None:
         graph, _, payload = event
@@ -58,12 +64,24 @@ def hooks(on_question: Callable[[], object], on_call: Callable[[str, object], No
         "__pregel_scratchpad": SimpleNamespace(get_null_resume=get_null_resume),
         "__pregel_stream": StreamProtocol(on_event, {"tasks"}),
         "__pregel_runtime": Runtime(),  # LangGraph reads it wherever it finds a stream
+        "__pregel_cache": None,
     }
 
 
 def is_call(metadata: Mapping[str, Any]) -> bool:
     """Whether a task is a `@task` call and not a node."""
     return metadata["langgraph_path"][-1] is True
+
+
+def slot_of(metadata: Mapping[str, Any]) -> str:
+    """Return a task's place in its graph. Unlike its id, this is the same when a subgraph restarts as a whole."""
+    return f"{metadata['langgraph_step']} {metadata['langgraph_path']}"
+
+
+def is_by_id(resume: object) -> bool:
+    """Whether LangGraph takes a `resume` value as answers by interrupt id."""
+    keys = cast("dict[object, object]", resume)
+    return isinstance(resume, dict) and all(re.fullmatch("[0-9a-f]{32}", str(key)) for key in keys)
 
 
 class Trigger(NamedTuple):
@@ -90,9 +108,25 @@ def triggers(checkpoint: CheckpointTuple | None) -> dict[str, Trigger]:
     return found | {f"{SENDS_CHANNEL}:{node}": Trigger(node, is_join=False, is_ready=True) for node in sends}
 
 
-def asking_tasks(checkpoint: CheckpointTuple) -> set[str]:
-    """Return the ids of the tasks that an `interrupt()` has paused."""
-    return {task_id for task_id, channel, _ in checkpoint.pending_writes or () if channel == INTERRUPT_CHANNEL}
+def waiting_tasks(checkpoint: CheckpointTuple) -> set[str]:
+    """Return the ids of the tasks that an `interrupt()` has paused, and of those that wait for their error handler."""
+    writes = checkpoint.pending_writes or ()
+    return {task_id for task_id, channel, _ in writes if channel in (INTERRUPT_CHANNEL, HANDLED_CHANNEL)}
+
+
+def handler_questions(checkpoint: CheckpointTuple | None, tasks: Container[str]) -> list[Interrupt]:
+    """Return the pending questions of error handlers. A graph's state has only those of its `tasks`."""
+    writes = (checkpoint.pending_writes if checkpoint else None) or ()
+    if all(channel != HANDLED_CHANNEL for _, channel, _ in writes):
+        return []
+    ended = {task_id for task_id, channel, _ in writes if channel not in (INTERRUPT_CHANNEL, RESUME_CHANNEL)}
+    asked = ((task_id, value) for task_id, channel, value in writes if channel == INTERRUPT_CHANNEL)
+    return [each for task_id, value in asked if task_id not in tasks and task_id not in ended for each in value]
+
+
+def routed_nodes(channels: Iterable[str]) -> set[str]:
+    """Return the nodes that these channels trigger."""
+    return {channel.removeprefix(TRIGGER_PREFIX) for channel in channels if channel.startswith(TRIGGER_PREFIX)}
 
 
 def command_writes(checkpoint: CheckpointTuple | None) -> list[str]:
@@ -119,8 +153,9 @@ async def _probe() -> bool:
     async def called(_: int) -> None:
         seen.append(is_call(get_config().get("metadata", {})))
 
-    async def first(_: object) -> None:
-        await cast("Any", task(called)(1))
+    async def first(_state: object) -> None:
+        for _ in range(2):
+            await cast("Any", task(cache_policy=CachePolicy())(called)(1))
 
     async def second(_: object) -> None:
         seen.append(interrupt(""))
@@ -135,11 +170,11 @@ async def _probe() -> bool:
     builder: Any = StateGraph(cast("Any", dict))
     builder.add_node(first).add_node(second).add_node(last).add_edge(START, "first")
     builder.add_conditional_edges("first", route).add_edge(["first", "second"], "last")
-    graph = builder.compile(saver := InMemorySaver(), interrupt_after=["first"])
-    config: Any = {"configurable": {"thread_id": "1", **hooks(lambda: answers.pop(0), lambda _, a: calls.append(a))}}
+    graph = builder.compile(saver := InMemorySaver(), cache=InMemoryCache[Any](), interrupt_after=["first"])
+    config: Any = {"configurable": {"thread_id": "1", **hooks(answers.__getitem__, lambda _, a: calls.append(a))}}
     await graph.ainvoke({}, config)
     await graph.ainvoke(Command(goto="second"), config)
     head = cast("CheckpointTuple", await saver.aget_tuple(config))
     waiting = [("last", False, True), ("last", True, False), ("second", False, True)]
-    found = calls, seen, answers, sorted(triggers(head).values()), len(asking_tasks(head)), len(command_writes(head))
-    return found == ([((1,), {})], [True, "yes"], [], waiting, 1, 1)
+    found = calls, seen, sorted(triggers(head).values()), len(waiting_tasks(head)), len(command_writes(head))
+    return found == ([((1,), {})] * 2, [True, True, "yes"], waiting, 1, 1)

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 from uuid import uuid4
 
-from langchain_core.runnables.config import merge_configs
+from langchain_core.runnables.config import merge_configs, var_child_runnable_config
 from langgraph.errors import is_invalid_resume
 from langgraph.types import Command
 
 from amends._client.session import is_open
 from amends.errors import SagaNotFoundError
-from amends.langgraph._internals import RESUME_CHANNEL, command_writes, hooks, is_supported, triggers
-from amends.langgraph._tasks import PASSED_NOTE, Tasks
+from amends.langgraph._internals import (
+    RESUME_CHANNEL,
+    command_writes,
+    handler_questions,
+    hooks,
+    is_by_id,
+    is_supported,
+    triggers,
+)
+from amends.langgraph._tasks import PASSED_NOTE, QUESTION_NOTE, Tasks
 from amends.langgraph._thread import (
     SAGA_KEY,
     STORE_POLL_S,
@@ -31,6 +38,8 @@ from amends.langgraph._thread import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Generator
+
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
     from langgraph.pregel import Pregel
@@ -43,8 +52,6 @@ THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
 UPDATE_WAIT_S = 5.0
 """How long a repeat waits for the first run to store a command. After that, the first run counts as crashed."""
-INTERRUPT_ID = re.compile("[0-9a-f]{32}")
-"""LangGraph takes a dict as answers by id if all its keys have this form."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
 
 
@@ -68,9 +75,11 @@ class Invocation:
         self._starts, self.stays_paused = not (given is None or isinstance(given, Command)), False
         self._input: Any = given
         self._typed_answers: dict[str, str] = {}
-        self._plain_answer: list[object] = []
+        self._answers: dict[str, dict[str, object]] = {}
         self._own: CheckpointTuple | None = None
-        self.thread = Thread(getattr(graph, "checkpointer", None), merge_configs(graph.config, config), saga_id)
+        with _as_root_graph():
+            self._merged = merge_configs(graph.config, config)
+        self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
         if self._starts:
             self.labels[INPUT_LABEL] = self.thread.digest(self._input)
@@ -108,6 +117,9 @@ class Invocation:
         with suppress(SagaNotFoundError):
             if owner not in ("", self._saga_id) and is_open(await client.get(owner)):
                 raise GraphRunError(f"thread {thread.id!r} still has the open saga {owner!r}; resume or abort it first")
+        run_id = self._merged.get("metadata", {}).get("run_id", address.get("run_id"))
+        if run_id is not None and owner != self._saga_id and str(run_id) == recorded(latest, "run_id"):
+            raise GraphRunError("LangGraph would ignore the input of a run with the last one's run_id; use a new one")
         if latest is not None and owner != self._saga_id and (waiting := await self._leftovers(owner)):
             raise GraphRunError(
                 f"an earlier run on thread {thread.id!r} has left a join or a deferred node waiting "
@@ -175,19 +187,15 @@ class Invocation:
 
     async def invoke(self, tasks: Tasks, metadata: dict[str, str]) -> None:
         """Run the graph until it pauses or ends."""
-
-        def on_question() -> object:
-            with suppress(IndexError):
-                return self._plain_answer.pop()
-            tasks.on_question()
-            return None
-
-        if not self.stays_paused:
-            ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": tasks.handlers}
-            config = merge_configs({"configurable": hooks(on_question, tasks.on_call)}, self._config, ours)
+        if self.stays_paused:
+            return
+        tasks.answers = self._answers
+        ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": tasks.handlers}
+        given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
+        options = {**self._options, "durability": "async" if given in (None, "exit") else given}
+        with _as_root_graph():
+            config = merge_configs({"configurable": hooks(tasks.on_question, tasks.on_call)}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
-            given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
-            options = {**self._options, "durability": "async" if given in (None, "exit") else given}
             await cast("Any", self._graph).ainvoke(self._input, config, **options)
 
     async def refuse_invalid_answer(self, error: Exception) -> None:
@@ -202,18 +210,10 @@ class Invocation:
         """Return the graph's state. Unless `latest`, it is the saga's last one if a later saga has the thread."""
         if not latest and not await self.owns_thread() and (own := await self.thread.latest_of(self._saga_id)):
             return await self._graph.aget_state(own.config)
-        return await self._graph.aget_state(self.thread.at())
-
-    def cached_nodes(self) -> set[str] | None:
-        """Return the names of the nodes with a cache policy, or None if the graph has no cache."""
-        graphs: list[Any] = [
-            self._graph,
-            *dict[str, Any](cast("Any", self._graph).get_subgraphs(recurse=True)).values(),
-        ]
-        if all(getattr(graph, "cache", None) is None for graph in graphs):
-            return None
-        nodes = ((graph, *each) for graph in graphs for each in getattr(graph, "nodes", {}).items())
-        return {name for graph, name, node in nodes if node.cache_policy or graph.cache_policy}
+        state = await self._graph.aget_state(self.thread.at())
+        hidden = handler_questions(await self.thread.get("", checkpoint_of(state.config)), {t.id for t in state.tasks})
+        # LangGraph lists a question of a nested `@task` once for each caller.
+        return state._replace(interrupts=tuple({each.id: each for each in (*state.interrupts, *hidden)}.values()))
 
     async def _leftovers(self, owner: str) -> list[str]:
         """Return the nodes whose triggers are set but not ready. A new input discards only the ready ones."""
@@ -276,13 +276,15 @@ class Invocation:
         if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
             command = replace(command, update=None, goto=())
         self._typed_answers = {key: slots[key] for key in typed}
-        if answers is resume:
-            self._input = replace(command, resume=fresh)
-        else:
-            # LangGraph would store a plain answer and give it to the next question too. An id does not work for
-            # a subgraph with `checkpointer=False`, whose ids change with each run.
-            self._plain_answer = [resume]
-            self._input = replace(command, resume=None) if command.update or command.goto else None
+        # LangGraph would give a plain answer to any question, and an answer by id to any tool call of its task. In a
+        # subgraph with `checkpointer=False`, the ids change with each run. So `Tasks.on_question` delivers the answers.
+        asked = {each.id: self.thread.digest(each.value) for each in state.interrupts if each.id in fresh}
+        by_id = dict(fresh)  # those that remain were asked outside `run_graph`
+        for key, question, place, tool_call in await self.thread.notes(QUESTION_NOTE):
+            if asked.get(key) == question:
+                self._answers.setdefault(place, {})[tool_call] = fresh[key]
+                by_id.pop(key, None)
+        self._input = replace(command, resume=by_id or None) if by_id or command.update or command.goto else None
 
     async def _first_answers(self, invalid: list[str]) -> dict[str, str]:
         """Return the digest of each interrupt's first answer, without the answers in the `invalid` slots."""
@@ -314,10 +316,20 @@ class Invocation:
         return len(command_writes(await self.thread.get("", checkpoint_id)))
 
 
+@contextmanager
+def _as_root_graph() -> Generator[None]:
+    """Hide the config of a node that calls `run_graph`. LangGraph would store the run on that node's thread."""
+    token = var_child_runnable_config.set({"callbacks": (var_child_runnable_config.get() or {}).get("callbacks")})
+    try:
+        yield
+    finally:
+        var_child_runnable_config.reset(token)
+
+
 def _answers_by_id(resume: object, pending: list[str]) -> dict[str, object]:
-    """Return `resume` itself if it has answers by id. A plain answer gets the id "" if no interrupt is pending."""
+    """Return the answers by interrupt id. A plain answer gets the id "" if no interrupt is pending."""
     answers = cast("dict[str, object]", resume)
-    if issubclass(type(resume), dict) and all(INTERRUPT_ID.fullmatch(str(key)) for key in answers):
+    if is_by_id(resume):
         if not answers:
             raise GraphRunError("LangGraph takes an empty dict as no answer; use Command(resume={id: {}})")
         return answers

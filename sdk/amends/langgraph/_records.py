@@ -32,7 +32,6 @@ class Record(NamedTuple):
         supersteps: The superstep of the root graph, and that of the task's own graph.
         arguments: The digest of the arguments of a `@task`, or None for a node.
         calls: The digest for each `@task` that the attempt called.
-        begun: The calls that must store a record. A cache hit stores none.
         caught: The calls whose errors the attempt has caught.
         children: The subgraph tasks whose records this one takes over, with their attempt numbers.
         unfinished: The reasons why the graph must not continue from this attempt.
@@ -45,7 +44,6 @@ class Record(NamedTuple):
     arguments: str | None
     failed: bool
     calls: dict[str, str]
-    begun: list[str]
     caught: list[str]
     children: dict[str, int]
     unfinished: list[str]
@@ -82,7 +80,7 @@ class Records:
 
     def reasons(self, record: Record) -> Iterator[str]:
         yield from record.unfinished
-        yield from (FAILED.format(node_of(task)) for task in record.begun if not self.last(task))
+        yield from (FAILED.format(node_of(task)) for task in record.calls if not self.last(task))
         for call in (each for task in record.calls for each in self.last(task)):
             yield from self.reasons(call)
             if call.failed and call.task not in record.caught:

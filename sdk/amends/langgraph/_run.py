@@ -13,7 +13,7 @@ from uuid import UUID
 from langchain_core.runnables import RunnableConfig
 from langgraph.errors import GraphDrained
 from langgraph.pregel import Pregel
-from langgraph.types import Interrupt
+from langgraph.types import Interrupt, StateSnapshot
 
 from amends._client.arguments import saga_id_text
 from amends._client.client import SagaClient
@@ -167,8 +167,7 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
     if saga.outcome is not None:
         return None
     await invocation.prepare()
-    cached, token = invocation.cached_nodes(), CURRENT.set(saga)
-    saga.tasks.cached, saga.tasks.has_cache = cached or set(), cached is not None
+    token = CURRENT.set(saga)
     try:
         with suppress(GraphDrained):
             await invocation.invoke(saga.tasks, remembered)
@@ -196,6 +195,14 @@ async def _roll_back(saga: GraphSaga, error: Exception) -> None:
         await saga.settle()
 
 
+async def _check_end(saga: GraphSaga, invocation: Invocation, state: StateSnapshot) -> GraphRunError | None:
+    """Return an error if the graph has ended without some of its work."""
+    await invocation.check_tasks(state)
+    if unknown := await invocation.thread.unknown_nodes():
+        return GraphRunError(f"the graph has skipped a goto, because it has no node {', '.join(sorted(unknown))}")
+    return await saga.tasks.unfinished() or await saga.check_claims(checkpoint_of(state.config) or "")
+
+
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Return the reason to roll back, if there is one."""
     if not await invocation.owns_thread():
@@ -204,10 +211,8 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     if saga.tasks.lost:
         return dropped_error(saga.tasks.lost)
     paused = state.tasks or saga.tasks.at_breakpoint or invocation.stays_paused  # no task follows the last node
-    if not paused:
-        await invocation.check_tasks(state)
-        if error := await saga.tasks.unfinished() or await saga.check_claims(checkpoint_of(state.config) or ""):
-            return error
+    if not paused and (error := await _check_end(saga, invocation, state)):
+        return error
     found = await saga.read()
     if not is_open(found):
         await saga.settle()

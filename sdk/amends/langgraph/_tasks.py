@@ -14,8 +14,9 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.callbacks import GraphCallbackHandler
 from langgraph.config import get_config
 from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
+from langgraph.types import Command
 
-from amends.langgraph._internals import TASK_KEY, is_call, triggers
+from amends.langgraph._internals import TASK_KEY, is_by_id, is_call, slot_of, triggers
 from amends.langgraph._records import Record, Records, node_of
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
@@ -26,8 +27,15 @@ if TYPE_CHECKING:
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
+QUESTION_NOTE, PLAIN_NOTE = "amends_question", "amends_plain_answer"
 UNANSWERED = "the graph continued past an unanswered interrupt in {}; let GraphInterrupt propagate"
 CUT_OFF = "the graph continued after a handoff, an error or a timeout had cut off {}; join a parallel branch first"
+UNREAD = "{} left the stream of a subgraph, which may have had more nodes; read the stream to its end"
+OTHER_TOOL_CALL = (
+    "a tool call in {} would get the answer to another call's question; Send each call to its own task, "
+    "and let the model choose in an earlier node"
+)
+REUSED = "{} gave its subgraph a plain answer, which LangGraph would reuse for the next question; answer by id"
 LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 
 ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
@@ -42,6 +50,13 @@ class Position(NamedTuple):
     task: str
 
 
+class ToolCall(NamedTuple):
+    """A tool call. The digest of its name and arguments stays equal if a restarted model gives it a new id."""
+
+    id: str = ""
+    digest: str = ""
+
+
 def _are_parallel(first: list[Position], second: list[Position]) -> bool:
     """Whether two paths from the root graph part within one superstep."""
     partings = ((one, other) for one, other in zip(first, second, strict=False) if one != other)
@@ -53,10 +68,13 @@ class Attempt:
     """One run of a task, which is named by its namespace. `Record` describes the attributes that it shares.
 
     Attributes:
+        place: Names the task, as `task` does, but without the ids that change when a subgraph restarts as a whole.
         children: The last attempt of each task that ran directly inside this one.
         unfinished: For each task, this one or one inside it, the reason why the graph must not continue.
         left: The namespace and the last superstep of each subgraph that a handoff or an error has ended.
         tools: The tools that are running.
+        subgraphs: The subgraphs that are running.
+        subgraphs_before: How many subgraphs the task's earlier attempts in this run have invoked.
         error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
         frames: The frames that `error` had passed when the attempt ended.
     """
@@ -66,7 +84,8 @@ class Attempt:
     run_id: UUID
     parent_run_id: UUID | None
     parent: Attempt | None
-    arguments: str | None
+    arguments: str | None = None
+    place: str = ""
     steps: set[str] = field(default_factory=set[str])
     calls: dict[str, str] = field(default_factory=dict[str, str])
     children: dict[str, Attempt] = field(default_factory=dict[str, Any])
@@ -74,7 +93,9 @@ class Attempt:
     unfinished: dict[str, str] = field(default_factory=dict[str, str])
     left: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
     tools: set[UUID] = field(default_factory=set[UUID])
+    subgraphs: set[UUID | None] = field(default_factory=set[UUID | None])
     error: BaseException | None = None
+    subgraphs_before: int = 0
     frames: int = 0
     number: int = 0
 
@@ -108,8 +129,7 @@ class Tasks(GraphCallbackHandler):
     Attributes:
         started: Whether any node has started.
         at_breakpoint: Whether a static breakpoint has stopped this run.
-        has_cache: Whether the graph has a cache, from which a `@task` may get its result.
-        cached: The names of the nodes with a cache policy.
+        answers: For the place of each question that this run answers, the answer by `ToolCall.digest`.
         lost: The steps that the graph must request again, because their checkpoints are gone.
         errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
     """
@@ -117,15 +137,20 @@ class Tasks(GraphCallbackHandler):
     run_inline = raise_error = True
 
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
-        self.started, self.cached, self.lost = False, set[str](), set[str]()
-        self.at_breakpoint = self.has_cache = False
+        self.started = self.at_breakpoint = False
+        self.lost = set[str]()
+        self.answers: dict[str, dict[str, object]] = {}
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
+        self._root: UUID | None = None
         self._runs: dict[UUID | None, Attempt] = {}
-        self._tool_calls: dict[UUID | None, str] = {}
+        self._tool_calls: dict[UUID | None, ToolCall] = {}
         self._callers: dict[str, Attempt] = {}
         self._ended: list[Attempt] = []
-        self._passed: dict[tuple[str, int], bool] = {}
+        self._plain_runs = set[UUID | None]()
+        self._subgraph_counts: dict[str, int] = {}
+        self._asking: dict[UUID | None, str] = {}
+        self._notes: dict[tuple[str, tuple[object, ...]], bool] = {}
         self._superstep = -1
         self._storing = asyncio.Lock()
         self._paths: dict[str, list[Position]] = {}
@@ -138,49 +163,77 @@ class Tasks(GraphCallbackHandler):
         return [self, _Store(self)]
 
     def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **details: Any) -> None:
-        if run_id in self._runs:
+        self._root = self._root or run_id  # it has a task's metadata if a node of another graph calls `run_graph`
+        if run_id in self._runs or run_id == self._root:
             return
         metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), details.get("parent_run_id")
         task, attempt = metadata.get(TASK_KEY), self._runs.get(parent)
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
-            attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt), None)
+            attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt))
+            attempt.place = slot_of(metadata)
+            attempt.subgraphs_before = self._subgraph_counts.get(task, 0)
             if attempt.parent is not None and is_call(metadata):
                 attempt.arguments = attempt.parent.calls.setdefault(task, "")
+            if attempt.parent is not None:
+                number = self._subgraph_number(attempt.parent, attempt.graph) if attempt.arguments is None else ""
+                attempt.place = f"{attempt.parent.place}|{number} {attempt.place}"
             self._begin(attempt)
+        elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
+            self._plain_runs.add(run_id)
         self._enter(run_id, attempt, self._tool_calls.get(parent))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = details.get("parent_run_id")
         if (attempt := self._runs.get(parent)) is not None:
             attempt.tools.add(run_id)
-        self._enter(run_id, attempt, details.get("tool_call_id") or self._tool_calls.get(parent))
+        call = self._tool_calls.get(parent)
+        if call_id := details.get("tool_call_id"):
+            call = ToolCall(call_id, self._digest([serialized.get("name"), details.get("inputs") or input_str]))
+        self._enter(run_id, attempt, call)
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) is not None:
             attempt.tools.discard(run_id)
 
-    def on_question(self) -> None:
-        """Note that `interrupt()` is about to raise."""
-        if (attempt := self._runs.get(_run_id(get_config()))) is not None:
-            self._check_not_asked()
-            self._interrupted(attempt)
-            ASKED.set(attempt)
+    def on_question(self, answered: int) -> object:
+        """Return the answer for an `interrupt()`, or note that it is about to raise."""
+        if (attempt := self._runs.get(run_id := _run_id(get_config()))) is None:
+            return None
+        self._check_not_asked()
+        place, tool_call = f"{attempt.place} {answered}", self._tool_calls.get(run_id, ToolCall()).digest
+        if answers := self.answers.get(place):
+            if tool_call not in answers:
+                error = GraphRunError(OTHER_TOOL_CALL.format(node_of(attempt.task)))
+                raise self.errors.setdefault(attempt.task, error)
+            return answers[tool_call]
+        self._asking[run_id] = place
+        self._interrupted(attempt)
+        ASKED.set(attempt)
+        return None
 
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
         if (caller := self._runs.get(_run_id(get_config()))) is not None:
             self._callers[task] = caller
-            try:
-                caller.calls[task] = self._thread.digest(arguments)
-            except Exception:  # noqa: BLE001 - LangGraph does not store arguments, so they can be any object
-                caller.calls[task] = ""
+            caller.calls[task] = self._digest(arguments)
 
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
-        self.at_breakpoint |= not event.interrupts and event.run_id not in self._runs
+        if event.interrupts:
+            return
+        if (attempt := self._runs.get(event.run_id)) is None:
+            self.at_breakpoint = True
+        else:  # a graph with its own `thread_id` returns to its caller at a breakpoint
+            attempt.unfinished[event.checkpoint_id] = UNANSWERED.format(node_of(attempt.task))
 
     def on_resume(self, event: GraphResumeEvent) -> None:
-        if (attempt := self._runs.get(event.run_id)) is not None:
-            attempt.resumed.append(("|".join(event.checkpoint_ns), event.checkpoint_id))
+        if (attempt := self._runs.get(event.run_id)) is None:
+            return
+        attempt.unfinished.pop(event.checkpoint_id, None)
+        attempt.resumed.append(("|".join(event.checkpoint_ns), event.checkpoint_id))
+        if event.run_id in self._plain_runs:  # its answer replaces a stored one
+            self._note(PLAIN_NOTE, event.checkpoint_id)
+        elif (PLAIN_NOTE, (event.checkpoint_id,)) in self._notes:
+            raise self.errors.setdefault(attempt.task, GraphRunError(REUSED.format(node_of(attempt.task))))
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
         self._end(run_id, None)
@@ -194,9 +247,14 @@ class Tasks(GraphCallbackHandler):
         self.on_tool_end(None, run_id=run_id)
         if isinstance(error, GraphInterrupt) and (attempt := self._runs.get(run_id)) is not None:
             self._interrupted(attempt)
+            if place := self._asking.pop(run_id, None):
+                tool_call = self._tool_calls.get(run_id, ToolCall()).digest
+                for each in error.args[0]:
+                    self._note(QUESTION_NOTE, each.id, self._digest(each.value), place, tool_call)
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
+        self._notes |= {(PLAIN_NOTE, tuple(value)): True for value in await self._thread.notes(PLAIN_NOTE)}
         for step, path in await self._read():
             if step in effects:
                 self._requesters.setdefault(step, set()).update(path.values())
@@ -242,16 +300,19 @@ class Tasks(GraphCallbackHandler):
 
     async def store(self) -> None:
         """Store the records of the attempts that have ended, before LangGraph stores their results."""
-        await self.store_passed()
+        await self.store_notes()
         async with self._storing:
             while self._ended:
                 await self._store(self._ended.pop(0))
 
-    async def store_passed(self) -> None:
-        """Store the supersteps that subgraphs have entered. A crash at any other may have come at a breakpoint."""
-        for place in [place for place, stored in self._passed.copy().items() if not stored]:
-            await self._thread.note(PASSED_NOTE, str(place), list(place))
-            self._passed[place] = True
+    async def store_notes(self) -> None:
+        """Store the questions, the plain answers that nodes gave, and the supersteps that subgraphs have entered.
+
+        A crash at any other superstep may have come at a breakpoint.
+        """
+        for kind, value in [note for note, stored in self._notes.copy().items() if not stored]:
+            await self._thread.note(kind, str(value), list(value))
+            self._notes[kind, value] = True
 
     def _begin(self, attempt: Attempt) -> None:
         self.started = True
@@ -267,7 +328,14 @@ class Tasks(GraphCallbackHandler):
         if attempt.parent is not None:
             attempt.parent.children[attempt.task] = attempt
             if attempt.arguments is None:
-                self._pass(attempt.graph, attempt.superstep)
+                attempt.parent.subgraphs.add(attempt.parent_run_id)
+                self._note(PASSED_NOTE, attempt.graph, attempt.superstep)
+
+    def _subgraph_number(self, caller: Attempt, namespace: str) -> int:
+        """Return a subgraph's number in its caller. LangGraph's own continues after a retry, but not after a resume."""
+        number = int(last) if (last := namespace.rpartition("|")[2]).isdigit() else 0
+        self._subgraph_counts[caller.task] = max(self._subgraph_counts.get(caller.task, 0), number + 1)
+        return number - caller.subgraphs_before
 
     def _unfinished(self, before: float) -> GraphRunError | None:
         return next(map(GraphRunError, self._records.unfinished(before)), None)
@@ -280,11 +348,17 @@ class Tasks(GraphCallbackHandler):
         if (asked := ASKED.get()) is not None:
             raise self.errors.setdefault(asked.task, GraphRunError(UNANSWERED.format(node_of(asked.task))))
 
-    def _pass(self, graph: str, superstep: int) -> None:
-        if not self._passed.setdefault((graph, superstep), False):
+    def _note(self, kind: str, *value: object) -> None:
+        if not self._notes.setdefault((kind, value), False):
             self._store_from_thread()
 
-    def _enter(self, run_id: UUID, attempt: Attempt | None, tool_call: str | None) -> None:
+    def _digest(self, value: object) -> str:
+        try:
+            return self._thread.digest(value)
+        except Exception:  # noqa: BLE001 - LangGraph does not store arguments, so they can be any object
+            return ""
+
+    def _enter(self, run_id: UUID, attempt: Attempt | None, tool_call: ToolCall | None) -> None:
         if attempt is not None:
             self._runs[run_id] = attempt
             if tool_call and attempt.run_id != run_id:
@@ -294,6 +368,8 @@ class Tasks(GraphCallbackHandler):
         if (attempt := self._runs.get(run_id)) is None:
             return
         if attempt.run_id != run_id:
+            if not isinstance(error, GeneratorExit):
+                attempt.subgraphs.discard(run_id)
             if not isinstance(error, GraphInterrupt):
                 self._end_subgraph(attempt, attempt.last_superstep(run_id), error)
             return
@@ -305,13 +381,15 @@ class Tasks(GraphCallbackHandler):
                 attempt.error, attempt.frames = error, len(list(walk_tb(error.__traceback__)))
                 if attempt.tools:
                     attempt.unfinished.setdefault(attempt.task, CUT_OFF.format(node_of(attempt.task)))
+            elif attempt.subgraphs:
+                attempt.unfinished.setdefault(attempt.task, UNREAD.format(node_of(attempt.task)))
             self._ended.append(attempt)
             self._store_from_thread()
 
     def _end_subgraph(self, attempt: Attempt, last: list[Attempt], error: BaseException | None) -> None:
         """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""
         if last and isinstance(error, GraphDrained | None):
-            self._pass(last[0].graph, last[0].superstep + 1)
+            self._note(PASSED_NOTE, last[0].graph, last[0].superstep + 1)
         elif any(each.error is not None or each.run_id in self._runs for each in last):
             for each in last:
                 if each.error is not error and isinstance(each.error, ParentCommand | None):
@@ -331,10 +409,6 @@ class Tasks(GraphCallbackHandler):
                 f"step {step!r} is called outside this thread's running nodes, so run_graph cannot follow it; "
                 "invoke a subgraph without its own thread_id or callbacks"
             )
-        if any(part.partition(":")[0] in self.cached for part in attempt.task.split("|")):
-            raise GraphRunError(
-                f"a cached node calls step {step!r}, which a cache hit would skip; remove its cache_policy"
-            )
         checkpoints: dict[str, str] = address["checkpoint_map"]
         # A retried caller gives its `@task` calls new ids. Those are not parallel to the calls of its earlier attempt.
         path = [
@@ -342,7 +416,7 @@ class Tasks(GraphCallbackHandler):
             for each in attempt.nesting
         ]
         if run_id in self._tool_calls:  # the tool calls of one message share a task
-            path.append(Position("", attempt.run_id, self._tool_calls[run_id]))
+            path.append(Position("", attempt.run_id, self._tool_calls[run_id].id))
         return attempt, path
 
     async def _store(self, attempt: Attempt) -> None:
@@ -362,7 +436,6 @@ class Tasks(GraphCallbackHandler):
             attempt.arguments,
             not isinstance(attempt.error, ParentCommand | None),
             attempt.calls,
-            [task for task in attempt.calls if task in attempt.children or not self.has_cache],
             [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
             children,
             [*attempt.unfinished.values(), *inherited, *[each async for each in self._skipped_nodes(attempt)]],
@@ -394,7 +467,7 @@ class Tasks(GraphCallbackHandler):
                     yield CUT_OFF.format(ran[key])
             elif attempt.error is None and all(graph != namespace for graph, _ in attempt.left):
                 lost = lost_nodes(resumed, ran) | await self._lost_joins(namespace)
-                if lost := lost - self.cached:
+                if lost:
                     yield str(lost_node_error(lost))
 
     async def _lost_joins(self, namespace: str) -> set[str]:
@@ -437,7 +510,7 @@ class _Store(BaseCallbackHandler):
     async def on_chain_start(self, serialized: Any, inputs: Any, **details: Any) -> None:
         if asyncio.get_running_loop() is self._tasks.loop:
             self._tasks.on_chain_start(serialized, inputs, **details)
-            await self._tasks.store_passed()
+            await self._tasks.store_notes()
 
     async def on_chain_end(self, outputs: Any, **details: Any) -> None:
         if asyncio.get_running_loop() is self._tasks.loop:

@@ -17,7 +17,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from pydantic import BaseModel
 
 from amends.errors import AmendsError
-from amends.langgraph._internals import asking_tasks, triggers
+from amends.langgraph._internals import routed_nodes, triggers, waiting_tasks
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -82,6 +82,20 @@ class Thread:
             heads.setdefault(each.config.get("configurable", {})["checkpoint_ns"], each)
         return heads
 
+    async def unknown_nodes(self) -> set[str]:
+        """Return the targets of `goto` that LangGraph has ignored, because their graph has no such node."""
+        thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
+        routed, known, passed = set[tuple[str, str]](), set[tuple[str, str]](), set[str | None]()
+        async for each in self._saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
+            namespace: str = each.config.get("configurable", {})["checkpoint_ns"]
+            known.update((namespace, node) for node in routed_nodes(each.checkpoint["channel_versions"]))
+            if each.checkpoint["id"] in passed:
+                writes = (channel for _, channel, _ in each.pending_writes or ())
+                routed.update((namespace, node) for node in routed_nodes(writes))
+            if each.metadata.get("source") == "loop":
+                passed.add(checkpoint_of(each.parent_config or {}))
+        return {node for _, node in routed - known}
+
     async def lineage(self, namespace: str = "", checkpoint_id: str | None = None) -> AsyncIterator[CheckpointTuple]:
         """Yield a checkpoint and its ancestors, back to the input that started the graph."""
         current: RunnableConfig | None = self.at(checkpoint_id, namespace)
@@ -130,8 +144,8 @@ def lost_nodes(checkpoint: CheckpointTuple | None, tasks: Mapping[str, str]) -> 
     if checkpoint is None:
         return set()
     nodes = {each.node for each in triggers(checkpoint).values() if each.is_ready or not each.is_join}
-    asking = asking_tasks(checkpoint)
-    return nodes - set(tasks.values()) or (set() if asking & set(tasks) else asking)
+    waiting = waiting_tasks(checkpoint)
+    return nodes - set(tasks.values()) or (set() if waiting & set(tasks) else waiting)
 
 
 def lost_node_error(nodes: Iterable[str]) -> GraphRunError:

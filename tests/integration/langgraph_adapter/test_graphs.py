@@ -256,14 +256,47 @@ async def test_hidden_outage_is_not_forgotten_by_the_next_run(shop, handled, sta
     assert ((await shop.run(graph, None)).status, shop.names("s")) == (status, [] if handled else ["cup", "tea"])
 
 
-async def test_cached_node_may_only_read(shop):
-    async def quotes(state):
-        await current_saga().call("price", take, Item("price"), read_only=True)
+@pytest.mark.parametrize("where", ["node", "task", "subgraph"])
+async def test_cache_skips_no_step_and_no_approval(shop, where):
+    async def approved(state):
+        await asks(state)
+        await buy("tea")
 
-    run = await shop.start(
-        shop.chain(quotes, buys("tea"), node_options={"cache_policy": CachePolicy()}, cache=InMemoryCache())
-    )
-    assert (run.status, "remove its cache_policy" in str(run.error), shop.log) == ("compensated", True, ["price"])
+    async def calls(state):
+        await (task(**policy)(approved)(state) if where == "task" else subgraphs[0].ainvoke(state))
+
+    policy = {"cache_policy": CachePolicy()}
+    cached = {"node_options": policy, "cache": InMemoryCache()}
+    subgraphs = [shop.chain(approved, subgraph=True, **cached)]
+    graph = shop.chain(approved, **cached) if where == "node" else shop.chain(calls, cache=InMemoryCache())
+    for saga_id in "st":
+        assert (await shop.start(graph, saga_id=saga_id)).status == "paused"
+        run = await shop.run(graph, Command(resume=True), saga_id=saga_id)
+        assert (run.status, shop.names(saga_id)) == ("committed", ["tea"])
+
+
+@pytest.mark.parametrize("nested", [False, True])
+async def test_goto_to_an_unknown_node_rolls_back(shop, nested):
+    graph = shop.chain(buys("tea"), lambda _: Command(goto="review"), subgraph=nested)
+    run = await shop.start(shop.chain(graph) if nested else graph)
+    assert (run.status, "no node review" in str(run.error), shop.effects) == ("compensated", True, {})
+
+
+async def test_node_of_another_graph_runs_a_saga(shop):
+    async def orders(state):
+        graph = shop.chain(buys("tea"), asks)
+        return {"notes": [(await shop.run(graph, given)).status for given in (state, Command(resume=True))]}
+
+    result = await shop.chain(orders).ainvoke({"notes": []}, {"configurable": {"thread_id": "chat"}})
+    assert (result["notes"], shop.log) == (["paused", "committed"], ["tea"])
+
+
+@pytest.mark.parametrize("section", ["metadata", "configurable"])
+async def test_second_order_with_the_same_run_id_is_refused(shop, section):
+    shop.config.setdefault(section, {})["run_id"] = "batch"
+    await shop.start(graph := shop.chain(buys("tea")))
+    with pytest.raises(GraphRunError, match="run_id"):
+        await shop.start(graph, saga_id="second")
 
 
 async def test_sync_nodes_block_on_their_steps(shop):

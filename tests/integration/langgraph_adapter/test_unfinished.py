@@ -6,13 +6,12 @@ from contextlib import suppress
 import pytest
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
-from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_stream_writer
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
-from langgraph.types import CachePolicy, Command, interrupt
+from langgraph.types import Command, interrupt
 
 from amends import StepRejected
 from amends.langgraph import GraphRunError, _internals, current_sync_saga
@@ -280,7 +279,9 @@ async def test_new_saga_does_not_inherit_a_join_of_a_subgraph(shop, check, sourc
         assert (await shop.start(graph, saga_id="second")).status == "paused"
 
 
-@pytest.mark.parametrize("name", ["__pregel_scratchpad", "__pregel_stream", "__pregel_runtime", "JOIN_PREFIX"])
+@pytest.mark.parametrize(
+    "name", ["__pregel_scratchpad", "__pregel_stream", "__pregel_runtime", "__pregel_cache", "JOIN_PREFIX"]
+)
 async def test_langgraph_without_an_internal_name_is_refused(shop, monkeypatch, name):
     hooks = _internals.hooks
     monkeypatch.setattr(_internals, "_supported", False)
@@ -311,9 +312,8 @@ async def test_paused_subgraph_may_leave_a_join_waiting(shop):
     assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
 
 
-@pytest.mark.parametrize("cache", [None, InMemoryCache()], ids=["no_cache", "cache"])
 @pytest.mark.parametrize("stop", ["interrupt", "crash"])
-async def test_task_that_outlives_its_caller_and_is_never_resumed_does_not_commit(shop, forgotten, stop, cache):
+async def test_task_that_outlives_its_caller_and_is_never_resumed_does_not_commit(shop, forgotten, stop):
     began, stored = asyncio.Event(), asyncio.Event()
 
     @task
@@ -330,7 +330,7 @@ async def test_task_that_outlives_its_caller_and_is_never_resumed_does_not_commi
         await began.wait()
         return {"notes": ["ended"]}
 
-    first = shop.start(graph := shop.chain(forgets, buys("cup"), cache=cache))
+    first = shop.start(graph := shop.chain(forgets, buys("cup")))
     await (first if stop == "interrupt" else crash(first, stored))
     if stop == "interrupt":
         with pytest.raises(GraphRunError, match="was waiting for"):
@@ -340,14 +340,12 @@ async def test_task_that_outlives_its_caller_and_is_never_resumed_does_not_commi
     assert shop.log == []
 
 
-async def test_task_with_a_cached_result_commits(shop):
-    @task(cache_policy=CachePolicy())
-    async def quote():
-        shop.log.append("quote")
+async def test_node_that_leaves_the_stream_of_its_subgraph_rolls_back(shop):
+    stream = shop.chain(lambda _: None, asks, subgraph=True).astream({"notes": []})
 
-    async def quotes(state):
-        await quote()
+    async def leaves(state):
+        await anext(stream)
 
-    graph = shop.chain(quotes, buys("tea"), cache=InMemoryCache())
-    assert [(await shop.start(graph, saga_id=saga_id)).status for saga_id in "st"] == ["committed"] * 2
-    assert shop.log == ["quote", "tea", "tea"]
+    run = await shop.start(shop.chain(buys("tea"), leaves, buys("cup")))
+    await stream.aclose()
+    assert_rolled_back_before_the_cup(shop, run, "read the stream to its end")
