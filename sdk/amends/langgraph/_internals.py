@@ -155,7 +155,7 @@ async def _probe() -> bool:
 
     async def first(_state: object) -> None:
         for _ in range(2):
-            await cast("Any", task(cache_policy=CachePolicy())(called)(1))
+            await cast("Any", task)(cache_policy=CachePolicy())(called)(1)
 
     async def second(_: object) -> None:
         seen.append(interrupt(""))
