@@ -73,6 +73,7 @@ class FixedChannels:
             timeout_s=request.timeout_us / 1e6,
             ledger_name=self._ledger_name,
             limit_bytes=self._limit_bytes,
+            instances=(request.participant,),  # each participant has one
         )
 
     def _no_participant(self, request: CallRequest) -> str:

@@ -10,6 +10,7 @@ from amends._definition.payloads import message_class
 from amends.barrier import terms
 from amends.participant import context
 from amends.v1 import saga_pb2
+from amends_coordinator.calls.attempt import send
 from storefront.database import sessions
 from tests.integration.barrier.bank import (
     ONCE,
@@ -63,6 +64,11 @@ def test_older_barrier_added_later_runs_the_undo_once(bank, guard, lost, monkeyp
     """A released barrier does not read `amends-if-unrecorded`, and nothing tells the coordinator that it is there."""
     for module in (context, terms):
         monkeypatch.setattr(module, "IF_UNRECORDED", "unread")
+
+    def send_to_deployment(*arguments, **options):
+        return send(*arguments, **options | {"instances": (bank.guard,)})
+
+    monkeypatch.setattr("amends_coordinator.calls.fixed_channels.send", send_to_deployment)
     test_barrier_added_later_runs_the_undo_once(bank, guard, lost)
 
 
