@@ -7,6 +7,9 @@ spans but never delays a saga.
 A saga is exported again after a repair or a crash, and a span id must always have the same content. If a rollback
 needed an operator, the saga span therefore ends at the first such dead letter, a "continued" span with its own id holds
 what followed, and attempts omit the fields that a repair can overwrite.
+
+A bulk repair can block a saga again after every dead letter. A saga with many of them is therefore exported whole only
+when it is first blocked and when it ends. In between, each repaired call is exported alone.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+from cachetools import LRUCache
 from opentelemetry.attributes import BoundedAttributes
 from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
@@ -34,7 +38,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import SpanProcessor
 
-    from amends_coordinator.core.model.ids import NodeId, StepName
+    from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.telemetry.config import TelemetryConfig
@@ -42,6 +46,8 @@ if TYPE_CHECKING:
 SCOPE = InstrumentationScope("amends_coordinator")
 EXPORTED_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
 TEXT_LIMIT = 1_024
+FEW_DEAD_LETTERS = 16
+REMEMBERED_SAGAS = 1_000
 REPLAY_WINDOW_US = 15_000_000  # longer than a heartbeat interval, a batch delay and an export timeout together
 REPLAY_PAGES = 100  # of 100 sagas each; older sagas in the window are not replayed
 
@@ -71,15 +77,26 @@ class SagaTraces:
     def __init__(self, processor: SpanProcessor, *, resource: Resource, config: TelemetryConfig) -> None:
         self._processor, self._resource, self._config = processor, resource, config
         self._limits = SpanLimits()
+        self._blocked: LRUCache[SagaId, None] = LRUCache(REMEMBERED_SAGAS)
+        """Sagas with many dead letters that were exported as COMPENSATION_FAILED."""
 
     def saga_moved(self, saga: Saga) -> None:
-        if saga.state in EXPORTED_STATES:
-            self._export(saga, _all_spans(saga))
+        if saga.state not in EXPORTED_STATES:
+            return
+        if saga.state is SagaState.COMPENSATION_FAILED and len(saga.dead_letters) > FEW_DEAD_LETTERS:
+            if saga.id in self._blocked:
+                return
+            self._blocked[saga.id] = None
+        self._export(saga, _all_spans(saga))
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
-        """Export an `on_compensated` call, which settles after its saga was exported."""
+        """Export an `on_compensated` call or a repaired one, which settles after its saga was exported."""
         if saga.state is SagaState.COMPENSATED and _runs_after_end(saga, intent.step):
             self._export(saga, _call_spans(saga, [intent]))
+        elif saga.failure is not None and saga.id in self._blocked and intent.state is not IntentState.PENDING:
+            letters = [each for each in saga.dead_letters if each.step == intent.step]
+            errors = {each.opened_time: each.last_error for each in letters if each.direction is intent.direction}
+            self._export(saga, _attempt_spans(saga, intent, errors, was_blocked=True))
 
     async def replay(self, ledger: Ledger, *, node: NodeId, peer: NodeId | None = None) -> None:
         """Export the sagas whose spans may have been queued when `peer`, or an earlier incarnation, was killed."""
@@ -96,6 +113,7 @@ class SagaTraces:
                     with suppress(UnreadableSagaError):
                         stored = await ledger.load(summary.saga.id)
                         if stored is not None and stored.purged is None:
+                            self._blocked.pop(stored.saga.id, None)
                             self.saga_moved(stored.saga)
                 if (before := page.next) is None:
                     return
