@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from amends import Committed, Saga
+from amends.testing import Rehearsal, run
 from amends_coordinator.definitions.bindings import flow
-from tests.integration.flow.workshop import Job, Order, echo, log, rehearsed, work
+from tests.integration.flow.workshop import Job, Order, echo, log, rehearsed, states, work, workshop
+from tests.support.work import counting_lines
 
 
 @pytest.fixture(autouse=True)
@@ -56,3 +58,25 @@ async def test_watch_of_a_large_saga_skips_versions_and_ends_at_once(rehearsal):
     assert len(seen) < (last.write_count - first.write_count) / 2
     assert isinstance(handle.end(last), Committed)
     assert ended_s - began_s < 100 * 0.01 + 0.005
+
+
+def work_per_item(saga, count):
+    """Return the executed lines per item of a saga that commits, and the stored saga."""
+
+    async def main():
+        async with Rehearsal({"workshop": [workshop]}, settings={"payload_limit_bytes": 4_000}) as rehearsal:
+            await rehearsal.run(saga, Order(jobs=[Job("a")]))
+            with counting_lines() as lines:
+                end = await rehearsal.run(saga, Order(jobs=[Job("a")] * count))
+            assert isinstance(end, Committed)
+            return lines.count / count, await rehearsal.client.get(end.saga_id)
+
+    return run(main)
+
+
+def test_work_per_item_is_flat_when_no_request_can_be_built():
+    saga, too_large = Saga("s", input=Order), echo(Order(names=["n" * 5_000]))
+    saga.for_each("each", saga.input.jobs, lambda _: too_large, kind="read_only", best_effort=True, concurrency=1)
+    (small, _), (large, stored) = work_per_item(saga, 15), work_per_item(saga, 150)
+    assert states(stored) == {"each": "SUCCEEDED"} | {f"each.{number}": "FAILED" for number in range(150)}
+    assert large < small

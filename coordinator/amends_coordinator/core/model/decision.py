@@ -8,7 +8,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.client import AddedStep
-from amends_coordinator.core.model.effects import DIRECTION_OF, CallAction, CallCompensation, CallLookup, Effect, WakeAt
+from amends_coordinator.core.model.effects import (
+    DIRECTION_OF,
+    CallAction,
+    CallCompensation,
+    CallLookup,
+    Effect,
+    Park,
+    WakeAt,
+)
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction
@@ -61,6 +69,20 @@ class Decision(Struct, frozen=True):
             effects=(*kept, *second.effects),
             changed=True,
         )
+
+    def without_rows(self) -> Decision:
+        """Drop the changed rows and `Park` effects, so that each merge of a long chain need not copy them."""
+        records = Records(announced=self.records.announced, steps=self.records.steps)
+        return replace(self, records=records, effects=tuple(e for e in self.effects if not isinstance(e, Park)))
+
+    def with_rows_of(self, earlier: Sequence[Decision]) -> Decision:
+        """Put back what `without_rows` dropped from the earlier decisions of a chain."""
+        chain, rows = [each.records for each in (*earlier, self)], IndexedIntents.of(self.saga.intents).by_key
+        keys = {intent.key: None for records in chain for intent in records.intents}
+        letters = {letter.id: letter for records in chain for letter in records.dead_letters}
+        parks = (effect for each in earlier for effect in each.effects if isinstance(effect, Park))
+        records = replace(self.records, intents=tuple(rows[key] for key in keys), dead_letters=tuple(letters.values()))
+        return replace(self, records=records, effects=(*parks, *self.effects))
 
 
 def _is_overruled(

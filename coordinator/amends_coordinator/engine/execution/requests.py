@@ -91,6 +91,7 @@ def _bind(
     definition = definition.for_saga(decision.saga)
     bound: list[Intent] = []
     built_bytes = 0
+    earlier: list[Decision] = []
     while len(bound) < len(announced := decision.records.announced):
         saga, intent = decision.saga, announced[len(bound)]
         try:
@@ -102,7 +103,8 @@ def _bind(
             siblings = tuple(other.key for other in announced if other is not intent)
             failed = BindingFailed(at, intent.step, intent.direction, clean_text(str(error)), siblings)
             # The failure may withdraw calls and announce others, so binding starts over.
-            decision, bound, built_bytes = decision.followed_by(decide(saga, failed)), [], 0
+            earlier.append(decision)
+            decision, bound, built_bytes = decision.without_rows().followed_by(decide(saga, failed)), [], 0
             continue
         participant = choose_participant(saga, intent, definition, directory)
         intent, step = replace(intent, request=request, participant=participant), saga.plan.by_name[intent.step]
@@ -111,6 +113,8 @@ def _bind(
             intent = mark_barrier_missing(step, intent)
             decision = replace(decision, saga=replace(saga, format=FORMAT))
         bound.append(intent)
+    if earlier:
+        decision = decision.with_rows_of(earlier)
     return decision.with_announced(bound) if bound else decision
 
 
