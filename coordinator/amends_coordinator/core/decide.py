@@ -229,7 +229,7 @@ def _settle_orphans(draft: Draft, found: Saga) -> None:
 
     Orphans are taken from `found`, because the draft may hold a lookup that this decision announced.
     """
-    for orphan in (intent for intent in found.intents if guards.may_have_been_sent(intent)):
+    for orphan in (intent for intent in found.pending if guards.may_have_been_sent(intent)):
         intent = draft.intent(*orphan.key)
         if intent is None or not intent.in_flight:
             continue

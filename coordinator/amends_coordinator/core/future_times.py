@@ -34,15 +34,15 @@ def clamp_future_times(draft: Draft) -> None:
     for found in draft.intents:
         if found.state not in _OPEN:
             continue
-        step, intent = draft.plan.by_name[found.step], found
-        if found.waiting and _is_too_far_ahead(step, found, now):
+        intent = found
+        if found.waiting and _is_too_far_ahead(draft.plan.by_name[found.step], found, now):
             intent = draft.put(found, next_attempt_time=now)
         last = intent.attempts[-1] if intent.attempts else None
         if last is not None and max(last.start_time, last.end_time or last.start_time) > now:
             end_time = None if last.end_time is None else min(last.end_time, now)
             last = replace(last, start_time=min(last.start_time, now), end_time=end_time)
             draft.put(intent, attempts=(*intent.attempts[:-1], last))
-            if _key_can_expire(step, intent) and (intent.unsettled or intent.in_flight):
+            if _key_can_expire(draft.plan.by_name[found.step], intent) and (intent.unsettled or intent.in_flight):
                 draft.change(unproven=True)  # the key's age is unknown, so it may have expired
 
 

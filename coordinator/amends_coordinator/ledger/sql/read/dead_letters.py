@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import structlog
-from sqlalchemy import ColumnElement, Select, and_, func, literal, or_, select, tuple_
+from sqlalchemy import ColumnElement, Select, and_, bindparam, func, literal, or_, select, tuple_
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
@@ -54,12 +54,13 @@ _FOUND = select(
     _called_code.label("last_code"),
     _participant.label("participant"),
 ).select_from(_WITH_CALL)
+_FOUND_BY_ID = _FOUND.where(_LETTER.c.id == bindparam("id"))
 
 
 def find(connection: Connection, letter_id: DeadLetterId) -> FoundLetter | None:
     """Return a dead letter. Raises `UnreadableSagaError` if its row is corrupt."""
     try:
-        row = connection.execute(_FOUND.where(_LETTER.c.id == letter_id)).mappings().first()
+        row = connection.execute(_FOUND_BY_ID, {"id": letter_id}).mappings().first()
         return None if row is None else _found(connection, row)
     except Exception as error:
         problem = describe_corruption(error)
