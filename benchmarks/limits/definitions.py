@@ -76,6 +76,6 @@ async def more_descriptors(trial: Trial, kib: int) -> None:
 
 
 CASES = [
-    Case("definition", 3_000, "kB", definition, larger_definition),
-    Case("descriptors", 1_024, "KiB", descriptors, more_descriptors),
+    Case("definition", 3_000, "kB", definition, larger_definition, rounds=3),
+    Case("descriptors", 1_024, "KiB", descriptors, more_descriptors, rounds=3),
 ]

@@ -17,6 +17,8 @@ from benchmarks.limits.steps import Done, Job, Work, items, refused, work, worke
 
 LABELS = {f"label{number}": "v" * 256 for number in range(15)}
 METADATA = {f"header{number:02}": "v" * 120 for number in range(16)}
+SHORT_REPEATS = 3
+"""One read takes too little CPU time for a stable result."""
 
 
 mender = Service("limits.Mender")
@@ -107,8 +109,9 @@ async def page(trial: Trial, number: int) -> None:
         for _ in range(0, number, 50):
             starts = (trial.client.start(waiting, Job(), labels=LABELS | batch, metadata=METADATA) for _ in range(50))
             await asyncio.gather(*starts)
-    with trial.measure("list", number):
-        assert await _count_sagas(trial, ListSagasRequest(labels=batch, page_size=number)) == number
+    for _ in range(SHORT_REPEATS):
+        with trial.measure("list", number):
+            assert await _count_sagas(trial, ListSagasRequest(labels=batch, page_size=number)) == number
 
 
 async def larger_page(trial: Trial, limit: int) -> None:
@@ -144,19 +147,28 @@ async def dead_letters(trial: Trial, number: int) -> None:
     with trial.measure("park", number):
         end = await trial.client.run(stuck, Job(items(number)))
     assert isinstance(end, CompensationFailed), end
-    with trial.measure("list", number):
-        request = operator_pb.ListDeadLettersRequest(saga_id=end.saga_id, page_size=number)
-        letters = (await trial.operator.ListDeadLetters(request)).dead_letters
-    assert len(letters) == len(end.dead_letters) == number
-    with trial.measure("read", number):
-        assert len((await trial.sagas.GetSaga(GetSagaRequest(saga_id=end.saga_id))).saga.intents) == 2 * number + 2
+    request = operator_pb.ListDeadLettersRequest(saga_id=end.saga_id, page_size=number)
+    for _ in range(SHORT_REPEATS):
+        with trial.measure("list", number):
+            letters = (await trial.operator.ListDeadLetters(request)).dead_letters
+        with trial.measure("read", number):
+            saga = (await trial.sagas.GetSaga(GetSagaRequest(saga_id=end.saga_id))).saga
+        assert len(letters) == len(end.dead_letters) == number
+        assert len(saga.intents) == 2 * number + 2
+
+
+async def larger_operator_pages(trial: Trial, limit: int) -> None:
+    with refused(f"from 1 to {limit}"):
+        await trial.operator.ListDeadLetters(operator_pb.ListDeadLettersRequest(page_size=limit + 1))
+    with refused(f"from 1 to {limit}"):
+        await trial.operator.ListAuditEntries(operator_pb.ListAuditEntriesRequest(page_size=limit + 1))
 
 
 CASES = [
     Case("concurrent_reads", 100, "read", concurrent_reads, rounds=1, repeats=2),
-    Case("watchers", 1_000, "watcher", watchers, rounds=1),
-    Case("watched_fan_out", 1_000, "item", watched_fan_out),
-    Case("page", 1_000, "saga", page, larger_page, rounds=1),
-    Case("page_of_large_inputs", 100, "saga", large_inputs, rounds=1),
-    Case("dead_letters", 1_000, "item", dead_letters, rounds=1),
+    Case("watchers", 1_000, "watcher", watchers, repeats=6),
+    Case("watched_fan_out", 1_000, "item", watched_fan_out, repeats=6),
+    Case("page", 1_000, "saga", page, larger_page),
+    Case("page_of_large_inputs", 100, "saga", large_inputs, repeats=4),
+    Case("dead_letters", 1_000, "item", dead_letters, larger_operator_pages, repeats=6),
 ]

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing
-from dataclasses import dataclass
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import cache, partial
 
 from amends import Committed, Compensated, CompensationFailed, Rejected, Retry, Saga, Service, TryLater, current_step
 from amends._bulk import BulkRun
-from amends.v1.operator_service_pb2 import ListDeadLettersRequest, RetryDeadLetterRequest
+from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, ListDeadLettersRequest, RetryDeadLetterRequest
+from amends.v1.saga_pb2 import Saga as SagaMessage
 from benchmarks.limits.harness import Case, Trial
 from benchmarks.limits.steps import Done, Job, Work, items, refused, work, worker
 
-ITEMS, STEPS, CONCURRENCY = 1_000, 64, 64
+ITEMS, STEPS, CONCURRENCY, ATTEMPTS, CLIENT_STEPS = 1_000, 64, 64, 10_000, 2_000
 QUICK = Retry(initial_delay=timedelta(milliseconds=1), maximum_delay=timedelta(milliseconds=1))
 
 
@@ -145,13 +145,46 @@ async def repair(trial: Trial, size: int) -> None:
         await bulk.select(ListDeadLettersRequest())
         assert (await bulk.apply()).applied == size
         assert isinstance(await handle.wait(), Compensated)
+    request = ListAuditEntriesRequest(saga_id=handle.saga_id, page_size=size)
+    for _ in range(10):
+        with trial.measure("list the audit", size):
+            assert len((await trial.operator.ListAuditEntries(request)).audit_entries) == size
+
+
+@cache
+def retried(count: int) -> Saga:
+    saga = Saga(f"retried-{count}", input=Job, timeout=timedelta(hours=1))
+    retry = replace(QUICK, maximum_attempts=count, total_timeout=timedelta(hours=1))
+    saga.pivot("only", flaky(Work(reply_bytes=count - 1)), retry=retry)
+    return saga
 
 
 async def attempts(trial: Trial, count: int) -> None:
-    await trial.serve(worker)
+    """The last attempt that the policy allows succeeds."""
     await trial.serve(faulty)
     with trial.measure("retry", count):
-        assert isinstance(await trial.client.run(flaky_items(), Job(items(1), reply_bytes=count)), Committed)
+        assert isinstance(await trial.client.run(retried(count), Job()), Committed)
+
+
+async def more_attempts(trial: Trial, count: int) -> None:
+    with refused(f"from 1 to {count}"):
+        await trial.client.run(retried(count + 1), Job())
+
+
+async def client_steps(trial: Trial, count: int) -> None:
+    """At the limit, the client also tries one more step."""
+    await trial.serve(worker)
+    with ExitStack() as rollback, suppress(ZeroDivisionError):
+        async with trial.client.open(timeout=timedelta(hours=1)) as saga:
+            with trial.measure("run", count):
+                for number in range(count):
+                    await saga.call(f"s{number}", work, Work())
+            if count == CLIENT_STEPS:
+                with refused(str(count)):
+                    await saga.call("another", work, Work())
+            rollback.enter_context(trial.measure("roll back", count))
+            raise ZeroDivisionError
+    assert (await trial.client.get(saga.saga_id)).state == SagaMessage.STATE_COMPENSATED
 
 
 @cache
@@ -175,19 +208,27 @@ async def more_items(trial: Trial, size: int) -> None:
         await trial.client.run(fan_outs(1, 1), Job(items(size + 1)))
 
 
-def _of_items(name: str, run: Callable[[Trial, int], Awaitable[None]]) -> Case:
-    return Case(name, ITEMS, "item", run, more_items, rounds=1)
+async def more_concurrency(trial: Trial, size: int) -> None:
+    await more_items(trial, size)
+    with refused(f"from 1 to {CONCURRENCY}"):
+        await trial.client.run(fan_outs(1, CONCURRENCY + 1), Job())
+
+
+async def more_steps(trial: Trial, _: int) -> None:
+    with refused(f"{STEPS} steps"):
+        await trial.client.run(steps(STEPS + 1, parallel=False), Job())
 
 
 CASES = [
-    _of_items("fan_out_sequential", partial(fan_out, concurrency=1)),
-    _of_items("fan_out_concurrent", partial(fan_out, concurrency=CONCURRENCY)),
-    _of_items("fan_out_of_responses", partial(fan_out, count=2, concurrency=8)),
-    _of_items("fan_out_faults", troubled_fan_out),
-    _of_items("fan_out_repair", repair),
-    Case("fan_outs", STEPS - 1, "item", many_fan_outs, rounds=1),
-    Case("chain", STEPS, "step", partial(declared, parallel=False)),
-    Case("parallel_steps", STEPS, "step", partial(declared, parallel=True)),
-    Case("attempts", 500, "attempt", attempts, rounds=1),
-    Case("signals", STEPS, "signal", signals),
+    Case("fan_out_sequential", ITEMS, "item", partial(fan_out, concurrency=1), more_items, repeats=6),
+    Case("fan_out_concurrent", ITEMS, "item", partial(fan_out, concurrency=CONCURRENCY), more_concurrency),
+    Case("fan_out_of_responses", ITEMS, "item", partial(fan_out, count=2, concurrency=8), more_items, repeats=4),
+    Case("fan_out_faults", ITEMS, "item", troubled_fan_out, more_items, repeats=6),
+    Case("fan_out_repair", ITEMS, "item", repair, more_items, repeats=4),
+    Case("fan_outs", STEPS - 1, "item", many_fan_outs, more_steps, repeats=4),
+    Case("chain", STEPS, "step", partial(declared, parallel=False), more_steps),
+    Case("parallel_steps", STEPS, "step", partial(declared, parallel=True), more_steps),
+    Case("attempts", ATTEMPTS, "attempt", attempts, more_attempts, repeats=2),
+    Case("client_steps", CLIENT_STEPS, "step", client_steps, repeats=4),
+    Case("signals", STEPS, "signal", signals, more_steps, rounds=3),
 ]

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from amends import Committed, Compensated, Rejected, Saga, Service
-from amends.errors import CoordinatorError
+from amends.errors import CoordinatorError, DefinitionError
 from amends.v1.saga_pb2 import OmittedPayload
 from amends.v1.saga_service_pb2 import GetSagaRequest
 from benchmarks.limits.harness import Trial
@@ -89,10 +89,10 @@ async def read(trial: Trial, saga_id: str, units: int, *, repeats: int = 3) -> N
 
 @contextmanager
 def refused(text: str) -> Generator[None]:
-    """Check that the coordinator refuses the block's request with a message that contains `text`."""
+    """Check that the SDK or the coordinator refuses the block's request with a message that contains `text`."""
     try:
         yield
-    except (CoordinatorError, grpc.RpcError) as error:
+    except (CoordinatorError, DefinitionError, grpc.RpcError) as error:
         if text not in str(error):
             raise
     else:
