@@ -59,7 +59,6 @@ class Case:
         settings: Coordinator settings, named without `AMENDS_`.
         postgres: Whether the ledger is on PostgreSQL instead of SQLite.
         secure: Whether the ledger is encrypted, and callers have a token and get redacted responses.
-        above_idle: Whether `MEMORY_GOAL_BYTES` applies to the growth over an idle coordinator, not to the total.
     """
 
     name: str
@@ -72,7 +71,6 @@ class Case:
     settings: Mapping[str, str] = field(default_factory=dict)
     postgres: bool = False
     secure: bool = False
-    above_idle: bool = False
 
     @property
     def tenth(self) -> int:
@@ -197,7 +195,6 @@ async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
     """Measure a case. An error, a timeout or too much memory is the result's `failure`."""
     result = Result()
     async with _started(case, cap_bytes) as trial:
-        idle_bytes = peak_rss_bytes(trial.node.process.pid) if case.above_idle else 0
         try:
             async with asyncio.TaskGroup() as tasks:
                 cap = tasks.create_task(trial.enforce_cap())
@@ -206,8 +203,8 @@ async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
         except* Exception as errors:  # noqa: BLE001 - the other cases still run
             result.failure = repr(errors.exceptions[0])[:500]
         result.peak_bytes = trial.peak_bytes
-    if not result.failure and result.peak_bytes - idle_bytes > MEMORY_GOAL_BYTES:
-        result.failure = f"peak memory is above {(idle_bytes + MEMORY_GOAL_BYTES) // 10**6} MB"
+    if not result.failure and result.peak_bytes > MEMORY_GOAL_BYTES:
+        result.failure = f"peak memory is above {MEMORY_GOAL_BYTES // 10**6} MB"
     return result
 
 

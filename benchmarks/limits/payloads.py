@@ -163,11 +163,12 @@ async def client_driven(trial: Trial, number: int) -> None:
 DOCUMENT_LIMIT = 66
 """With the input, this many documents fit in 64 MiB."""
 
-LARGE = {"rounds": 1, "repeats": 2, "above_idle": True}
+LARGE = {"rounds": 1, "repeats": 2}
 
 CASES = [
     Case("payload", PAYLOAD_KIB, "KiB", payload, larger_payloads),
     Case("request_bindings", 67, "MB", bindings, more_bindings, **LARGE),
+    Case("request_bindings_postgres", 67, "MB", bindings, **LARGE, postgres=True),
     Case("saga_requests", DOCUMENT_LIMIT, "MB", shared_document, more_documents, **LARGE),
     Case("saga_requests_secure", DOCUMENT_LIMIT, "MB", shared_document, more_documents, **LARGE, secure=True),
     Case("saga_requests_postgres", DOCUMENT_LIMIT, "MB", shared_document, more_documents, **LARGE, postgres=True),

@@ -270,6 +270,7 @@ def api_settings(settings: Settings, security: Security) -> ApiSettings:
         ledger_name=settings.ledger_name,
         payload_limit_bytes=settings.payload_limit_bytes,
         saga_limit_bytes=settings.effective_saga_limit_bytes,
+        max_running_bytes=settings.max_running_bytes,
         default_response_limit_bytes=settings.default_response_limit_bytes,
         propagators=frozenset(settings.telemetry().propagators),
     )

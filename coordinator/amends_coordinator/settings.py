@@ -166,7 +166,7 @@ class Settings(BaseSettings):
 
     max_running_bytes: int = Field(default=96 << 20, ge=1 << 20, le=1 << 40)
     """The total size of the sagas in memory, a third of it for sagas above 64 KiB. Others wait in the ledger. One saga
-    may exceed it.
+    may exceed it. It also bounds the large requests that wait for their turn.
     """
 
     max_watchers: int = Field(default=1_000, ge=1, le=100_000)
@@ -179,7 +179,7 @@ class Settings(BaseSettings):
 
     saga_limit_bytes: int | None = Field(default=None, ge=1 << 20, le=1 << 40)
     """The maximum total size of one saga's input, requests, responses and output. If unset, 64 times the payload limit
-    and at least 64 MiB. One saga can grow a node's memory by six times this much.
+    and at least 64 MiB. One saga can grow a node's memory by four times this much.
     """
 
     default_response_limit_bytes: int | None = Field(default=None, ge=4 << 20, le=2**31 - 1)

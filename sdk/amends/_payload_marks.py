@@ -106,12 +106,12 @@ def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
     return list(value) if value_field(field) is field else [value[key] for key in sorted(value)]
 
 
-def detach(message: Message) -> MarksTable:
-    """Remove all marks from a message and return them."""
+def detach(message: Message, *, removes: bool = True) -> MarksTable:
+    """Return all marks of a message, and by default remove them."""
     by_path: dict[tuple[int, ...], list[PayloadMarks | None]] = defaultdict(list)
     for path, inner in python_messages(message):
         by_path[path].append(marks := marks_of(inner))
-        if marks is not None:
+        if removes and marks is not None:
             set_marks(inner, None)
     table = MarksTable()
     for path, found in by_path.items():

@@ -64,6 +64,7 @@ ON_VIRTUAL_TIME = (
     "tests/integration/flow/",
     "tests/unit/engine/test_memory_budget.py",
     "tests/unit/engine/test_outages.py",
+    "tests/unit/engine/test_responses.py",
     "tests/unit/engine/test_sleepers.py",
 )
 """These tests run on virtual time, where sleeping is instant."""

@@ -13,6 +13,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
 from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
 
@@ -43,6 +44,8 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
     message.DiscardUnknownFields()
     if sensitive:
         redact(message, schema, depth)
+    if len(value) > LARGE_MESSAGE_BYTES:
+        return serialize_large(message)
     return message.SerializePartialToString(deterministic=True)
 
 

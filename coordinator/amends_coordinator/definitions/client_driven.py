@@ -203,7 +203,7 @@ class ClientDefinition(CompiledDefinition):
         vars(view).update(vars(self), plan=saga.plan, _client_plan=saga.plan)
         return view
 
-    def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
+    def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
         added, action = self._client_plan.added[step], saga.intent(step, ACTION)
         if action is not None and action.by_client and action.response is not None:
             return action.response
@@ -214,7 +214,7 @@ class ClientDefinition(CompiledDefinition):
         literals: bytes = getattr(added, _LITERALS[direction])
         request.literals.value = literals
         rename_sources(request, name, step)
-        built = template.builder_like(name, direction, step=step, request=request).build(saga)
+        built = template.builder_like(name, direction, step=step, request=request).build(saga, is_large=is_large)
         return literals if built == literals else built  # the saga then holds one copy
 
     def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:

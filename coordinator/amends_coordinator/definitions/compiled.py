@@ -27,6 +27,7 @@ from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Sender, complete
+from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES
 from amends_coordinator.definitions.payloads.wire import comparable, request_to_send
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -115,12 +116,12 @@ class CompiledDefinition:
         """Return a predicate that tests whether bytes parse as a type."""
         return partial(_parses, message_class(self.schema.message(type_name)).FromString)
 
-    def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
+    def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
         """Build a call's request deterministically. Raises `BindingError` if the call or a source is missing."""
         builder = self._builders.get((declared_name(step), direction))
         if builder is None:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
-        return builder.build(saga, step)
+        return builder.build(saga, step, is_large=is_large)
 
     def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:
         """Return the size of a call's requests, or None if the step builds no such request."""
@@ -132,7 +133,9 @@ class CompiledDefinition:
 
     def output(self, saga: Saga) -> bytes | None:
         """Build the saga's output, or return None if the definition has none."""
-        return None if self._output is None else self._output.build(saga)
+        if self._output is None:
+            return None
+        return self._output.build(saga, is_large=self.output_size.copy_count * saga.payload_bytes > LARGE_MESSAGE_BYTES)
 
     def canonical_input(
         self, type_name: str, value: bytes, *, sender: Sender = Sender.SDK, is_new: bool = True

@@ -18,6 +18,7 @@ from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.engine import StoppingError, TooManyWatchersError, UnknownSagaError
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, StoredSaga
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Generator
@@ -44,6 +45,7 @@ class Subscription:
         self.latest: StoredSaga | None = None
         self.version = 0
         self.takes_outlines = takes_outlines
+        self.reloads = False
         self._wakes = wakes
         self._error: Exception | None = None
         self._changed = asyncio.Event()
@@ -58,6 +60,12 @@ class Subscription:
     def forget(self, version: int) -> None:
         """Release the saga if the reader is done with the latest version."""
         if self.version <= version:
+            self.latest = None
+
+    def shed(self) -> None:
+        """Release a large version that the reader does not wait for, if the reader can load it again."""
+        latest = self.latest
+        if self.reloads and latest and latest.saga.payload_bytes > LARGE_BYTES and not self._wakes(latest.saga):
             self.latest = None
 
     def fail(self, error: Exception) -> None:
@@ -91,13 +99,16 @@ class WatchHub:
         """See `SagaRunner.wait`."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         with self.subscribe(saga_id, lambda saga: saga.state in WAIT_STATES, takes_outlines=True) as subscription:
+            subscription.reloads = True
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
             if await self._snapshot(saga_id, subscription, may_lag=True) is not None and not self._stopping:
                 with suppress(TimeoutError, StoppingError):
                     async with asyncio.timeout_at(deadline_s):
                         return await subscription.newer_than(0)
-            if self._context.ledger.shared and subscription.latest is not None:
-                await self._snapshot(saga_id, subscription)
+            subscription.reloads = False
+            if subscription.version and (self._context.ledger.shared or subscription.latest is None):
+                stored = await self._snapshot(saga_id, subscription)
+                return subscription.latest or stored
             return subscription.latest
 
     async def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[StoredSaga]:
@@ -195,6 +206,9 @@ class WatchHub:
         if not ids:
             self._schedule_poll()
             return
+        for saga_id in ids:  # A saga that has left memory must not stay there for its waiters.
+            for subscription in self._subscriptions[saga_id]:
+                subscription.shed()
         start = bisect_right(ids, self._cursor)
         batch = (ids[start:] + ids[:start])[:POLL_BATCH_SIZE]
         self._cursor = batch[-1]

@@ -7,8 +7,9 @@ would send their text with status UNKNOWN.
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import grpc
@@ -25,6 +26,7 @@ from amends_coordinator.grpc_api.errors import (
     status_of,
     to_status,
 )
+from amends_coordinator.grpc_api.message_budget import SMALL_BYTES, RequestBudget
 from amends_coordinator.grpc_api.response_size import DEFAULT_LIMIT_BYTES, serialize_response
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.engine import StoppingError
@@ -70,6 +72,7 @@ class RequestBoundary:
     tracker: RequestTracker
     telemetry: Telemetry
     unstated_limit_bytes: Callable[[], int] = lambda: DEFAULT_LIMIT_BYTES
+    large_requests: RequestBudget = field(default_factory=lambda: RequestBudget(sys.maxsize))
 
     def refusal(self, error: Exception, *, method: str) -> status_pb2.Status:
         """Count an error and return its status. The text of an unexpected error goes only to the log."""
@@ -110,7 +113,11 @@ def _unary(name: str, implementation: Method, method: MethodDescriptor, boundary
         try:
             boundary.tracker.enter()
             try:
-                response = await implementation(parse_request(request_class, data), context)
+                if len(data) <= SMALL_BYTES:
+                    response = await implementation(parse_request(request_class, data), context)
+                else:
+                    async with boundary.large_requests.admitted(len(data)):
+                        response = await implementation(parse_request(request_class, data), context)
                 return serialize_response(response, context, boundary.unstated_limit_bytes)
             finally:
                 boundary.tracker.leave()

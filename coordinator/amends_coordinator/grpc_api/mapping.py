@@ -13,6 +13,7 @@ from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definitio
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.redaction import redact, redacted
 from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -26,14 +27,14 @@ from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.payloads.wire import detached
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.connections import connection_message
-from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
+from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes, wrap_unconvertible
 from amends_coordinator.ports.ledger import FoundLetter, UnreadableDefinitionError
 from amends_coordinator.ports.ledger.holds import Hold, HoldScope
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -53,6 +54,7 @@ _INTENT_STATES: Mapping[IntentState, saga_pb2.Intent.State.ValueType] = {
 _DIRECTIONS: Mapping[Direction, saga_pb2.Direction.ValueType] = {
     direction: saga_pb2.Direction.Value(f"DIRECTION_{direction.value}") for direction in Direction
 }
+_DIRECTIONS_BY_NAME = {direction.lower(): direction for direction in Direction}
 _OUTCOMES: Mapping[Outcome, saga_pb2.Outcome.ValueType] = {
     outcome: saga_pb2.Outcome.Value(f"OUTCOME_{outcome.value}") for outcome in Outcome
 }
@@ -266,6 +268,27 @@ def _write_response(
         _write_any(message.response, response_type, intent.response, schema, result_of=stored.saga.plan.name)
 
 
+def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str) -> tuple[AnyMessage, bytes] | None:
+    """Map the payload with a name of `GetSagaPayload`, if any. The value stays apart, because a message copies it."""
+    saga, schema, result_of = stored.saga, definition.schema, stored.saga.plan.name
+    call, _, part = name.rpartition("/")
+    step, _, direction = call.partition("/")
+    intent = saga.intent(StepName(step), _DIRECTIONS_BY_NAME[direction]) if direction in _DIRECTIONS_BY_NAME else None
+    if name == "input" and saga.client is None and stored.purged is None:
+        type_name, value, result_of = definition.input_type, saga.input, ""
+    elif name == "output" and saga.output is not None and definition.output_type is not None:
+        type_name, value = definition.output_type, saga.output
+    elif intent is not None and part == "request" and intent.attempt and not intent.by_client:
+        type_name, value, result_of = definition.request_type(*intent.key), intent.request, ""
+    elif intent is not None and part == "response" and intent.response is not None:
+        type_name, value = definition.response_type(*intent.key), intent.response
+    else:
+        return None
+    head, schema = AnyMessage(), schema if intent is None else definition.schema_of(step)
+    value = _shown(head, type_name, value, schema, result_of)
+    return head, wrap_unconvertible(head, value, schema) or value
+
+
 def rejection_message(action: Intent) -> saga_pb2.Failure | None:
     """Describe why a client's step was rejected, or return None if it was not."""
     if action.state is not IntentState.REJECTED:
@@ -385,7 +408,14 @@ def failure_message(failure: Failure) -> saga_pb2.Failure:
 
 
 def _write_any(field: AnyMessage, type_name: str, value: bytes, schema: Schema, *, result_of: str = "") -> None:
-    """Write a payload as the caller may see it. `result_of` names the definition if it is an output or a response."""
+    field.value = _shown(field, type_name, value, schema, result_of)
+
+
+def _shown(field: AnyMessage, type_name: str, value: bytes, schema: Schema, result_of: str) -> bytes:
+    """Return a payload's value as the caller may see it, and write its type and marks.
+
+    `result_of` names the definition if the payload is an output or a response.
+    """
     caller = current_caller.get()
     marks = None
     if has_sdk_fields(value):
@@ -396,7 +426,7 @@ def _write_any(field: AnyMessage, type_name: str, value: bytes, schema: Schema, 
     if marks is not None:
         add_marks(field, marks)
     field.type_url = f"{TYPE_PREFIX}{type_name}"
-    field.value = value
+    return value
 
 
 def _time(instant: Instant | None) -> Timestamp | None:

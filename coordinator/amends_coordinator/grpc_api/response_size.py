@@ -10,15 +10,17 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from google.protobuf.any_pb2 import Any as AnyMessage
+
 from amends.v1 import saga_pb2, saga_service_pb2
 from amends_coordinator.definitions.errors import quote
+from amends_coordinator.definitions.payloads.serialization import field_prefix
 from amends_coordinator.grpc_api.validation import Checks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     import grpc
-    from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.message import Message
 
     from amends_coordinator.ports.ledger import Ledger
@@ -27,6 +29,7 @@ LIMIT_KEY = "amends-max-response-bytes"
 DEFAULT_LIMIT_BYTES = 4 << 20
 WHOLE_BYTES = 2**31 - 1  # the largest protobuf message
 CHUNK_BYTES = 3 << 20
+BATCH_BYTES = 4 << 20  # of the payloads that `GetSagaPayload` returns together
 DEFINITION_LIMIT_BYTES = 3_000_000  # without descriptors; still fits as the last item of a 1 MiB page
 SMALL_PAYLOAD_BYTES = 256  # a placeholder would save next to nothing
 
@@ -91,18 +94,24 @@ def saga_parts(saga: saga_pb2.Saga) -> list[bytes]:
     if len(value) <= CHUNK_BYTES:
         return [saga.SerializeToString()]
     saga.output.ClearField("value")
-    output = [saga.output.SerializeToString(), *length_delimited(saga.output.VALUE_FIELD_NUMBER, [value])]
-    saga.ClearField("output")
-    return [saga.SerializeToString(), *length_delimited(saga.OUTPUT_FIELD_NUMBER, output)]
+    return parts_with_value(saga, "output", value)
+
+
+def parts_with_value(message: Message, name: str, value: bytes) -> list[bytes]:
+    """Serialize a message in parts, with a value for its `Any` field `name`. This clears that field."""
+    payload = payload_parts(message.DESCRIPTOR.fields_by_name[name].number, getattr(message, name), value)
+    message.ClearField(name)
+    return [message.SerializeToString(), *payload]
+
+
+def payload_parts(number: int, head: AnyMessage, value: bytes) -> list[bytes]:
+    """Return the parts of an `Any` field, whose `head` has everything but the value."""
+    return length_delimited(number, [head.SerializeToString(), *length_delimited(head.VALUE_FIELD_NUMBER, [value])])
 
 
 def length_delimited(number: int, parts: Sequence[bytes]) -> list[bytes]:
-    """Return the parts of a bytes or message field, whose number is below 16, after its tag and length."""
-    length, prefix = sum(map(len, parts)), bytearray([number << 3 | 2])
-    while length > 0x7F:
-        prefix.append(length & 0x7F | 0x80)
-        length >>= 7
-    return [bytes([*prefix, length]), *parts]
+    """Return the parts of a bytes or message field after its tag and length."""
+    return [field_prefix(number, sum(map(len, parts))), *parts]
 
 
 def fitting_page(messages: Iterable[M]) -> list[M]:
@@ -118,22 +127,34 @@ def fitting_page(messages: Iterable[M]) -> list[M]:
 
 
 def payload_response(
-    saga: saga_pb2.Saga, request: saga_service_pb2.GetSagaPayloadRequest
-) -> saga_service_pb2.GetSagaPayloadResponse:
-    """Return the requested payload whole if it fits, otherwise one chunk of it."""
-    checks, payloads = Checks(), named_payloads(saga)
-    if request.name not in payloads:
+    request: saga_service_pb2.GetSagaPayloadRequest,
+    find: Callable[[str], tuple[AnyMessage, bytes] | None],
+    *,
+    limit_bytes: int,
+) -> bytes:
+    """Serialize the requested payloads that fit in `limit_bytes` whole, or else one chunk of the first."""
+    checks, kind = Checks(), saga_service_pb2.GetSagaPayloadResponse
+    head, value = find(request.name) or (AnyMessage(), b"")
+    if not head.type_url:
         advice = "use input, output or the name in an OmittedPayload, such as pay/action/request"
         checks.fault("name", f"the saga has no payload {quote(request.name)}; {advice}")
-    elif not (size := len(payloads[request.name].value)) >= request.offset >= 0:
-        checks.fault("offset", f"must be from 0 to {size}, got {request.offset}")
+    elif not len(value) >= request.offset >= 0:
+        checks.fault("offset", f"must be from 0 to {len(value)}, got {request.offset}")
     checks.raise_if_any()
-    data, end = payloads[request.name].value, request.offset + CHUNK_BYTES
-    if not request.offset and len(data) <= CHUNK_BYTES:
-        return saga_service_pb2.GetSagaPayloadResponse(payload=payloads[request.name])
-    return saga_service_pb2.GetSagaPayloadResponse(
-        chunk=data[request.offset : end], next_offset=end if end < len(data) else 0
-    )
+    room_bytes = limit_bytes - (DEFAULT_LIMIT_BYTES - CHUNK_BYTES)
+    if request.offset or len(value) > room_bytes:
+        end = request.offset + CHUNK_BYTES
+        return kind(chunk=value[request.offset : end], next_offset=end if end < len(value) else 0).SerializeToString()
+    parts = payload_parts(kind.PAYLOAD_FIELD_NUMBER, head, value)
+    room_bytes = min(room_bytes, BATCH_BYTES) - sum(map(len, parts))
+    for name in request.further_names:
+        if (found := find(name)) is None:
+            break
+        further = payload_parts(kind.FURTHER_PAYLOADS_FIELD_NUMBER, *found)
+        if (room_bytes := room_bytes - sum(map(len, further))) < 0:
+            break
+        parts += further
+    return b"".join(parts)
 
 
 def named_payloads(saga: saga_pb2.Saga) -> dict[str, AnyMessage]:
@@ -150,9 +171,12 @@ def omission_order(name: str, size_bytes: int, limit_bytes: int) -> tuple[bool, 
     return size_bytes < limit_bytes, name == "output", name == "input", -size_bytes
 
 
-def omit(payload: AnyMessage, name: str) -> tuple[int, int] | None:
-    """Replace a payload with its placeholder unless it is small. Return its size and the bytes saved."""
-    size = len(payload.value)
+def omit(payload: AnyMessage, name: str, size_bytes: int | None = None) -> tuple[int, int] | None:
+    """Replace a payload with its placeholder unless it is small. Return its size and the bytes saved.
+
+    `size_bytes` is the size of a value that the payload does not hold.
+    """
+    size = len(payload.value) if size_bytes is None else size_bytes
     if size <= SMALL_PAYLOAD_BYTES:
         return None
     old_bytes = size + len(payload.type_url)

@@ -9,16 +9,20 @@ from __future__ import annotations
 import io
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from amends.v1 import saga_pb2
-from amends_coordinator.grpc_api.mapping import intent_message, saga_with_dead_letters
+from amends_coordinator.definitions.payloads.serialization import enclose
+from amends_coordinator.grpc_api.mapping import intent_message, saga_with_dead_letters, shown_payload
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import (
+    CHUNK_BYTES,
     drop_items,
     length_delimited,
     named_payloads,
     omission_order,
     omit,
-    saga_parts,
+    parts_with_value,
 )
 
 if TYPE_CHECKING:
@@ -31,6 +35,9 @@ if TYPE_CHECKING:
 ROW_BYTES = 400
 """The typical size of an intent or a dead letter without its payloads."""
 
+OUTLINE_STEP_BYTES = 4_096
+"""An outline keeps an intent's payloads up to this size. It rounds other sizes, so they reveal no redacted length."""
+
 _SAGA_FIELD = 1  # of every response that has a saga
 _FRAMING_BYTES = 32  # that field's tag and length, and the two counts of omitted rows
 _GROWTH_BYTES = 12  # of the three lengths that enclose a payload
@@ -41,6 +48,31 @@ class _Omitted(NamedTuple):
     size_bytes: int
     saved_bytes: int
     part: int
+
+
+class _Part(NamedTuple):
+    """One intent, or everything but the intents. The value of a large request or output is apart from the message."""
+
+    message: saga_pb2.Saga
+    large_name: str = ""
+    large_value: bytes = b""
+
+    def omit_payloads(self, index: int, *, keep: Container[str]) -> list[_Omitted]:
+        found = (
+            (name, omit(payload, name, len(self.large_value) if name == self.large_name else None))
+            for name, payload in named_payloads(self.message).items()
+            if name not in keep
+        )
+        return [_Omitted(name, *sizes, index) for name, sizes in found if sizes is not None]
+
+    def serialized(self) -> list[bytes]:
+        """Return pieces to concatenate."""
+        if self.large_name:
+            holder, name = (self.message.intents[0], "request") if self.message.intents else (self.message, "output")
+            if not getattr(holder, name).Is(saga_pb2.OmittedPayload.DESCRIPTOR):
+                pieces = parts_with_value(holder, name, self.large_value)
+                return pieces if name == "output" else length_delimited(self.message.INTENTS_FIELD_NUMBER, pieces)
+        return [self.message.SerializeToString()]
 
 
 def approximate_bytes(saga: Saga) -> int:
@@ -74,21 +106,46 @@ class SagaEncoder:
         """
         room_bytes, saga = limit_bytes - _FRAMING_BYTES - len(rest), self._stored.saga
         if approximate_bytes(saga) <= min(room_bytes, payload_limit_bytes):
-            body = _joined(part for row in (None, *saga.intents) for part in saga_parts(self._part(row)))
-            if len(body) <= room_bytes:
-                return _framed(body, rest)
-            del body
+            data = _framed((piece for row in (None, *saga.intents) for piece in self._part(row).serialized()), rest)
+            if len(data) <= limit_bytes:
+                return data
+            del data
         if saga.payload_bytes > payload_limit_bytes:  # The client must fetch some anyway, and the saga is in memory.
             payload_limit_bytes //= 8
-        return _framed(_joined(self._shrunk(room_bytes, payload_limit_bytes, keeps_responses=keeps_responses)), rest)
+        return _framed(self._shrunk(room_bytes, payload_limit_bytes, keeps_responses=keeps_responses), rest)
 
-    def _part(self, intent: Intent | None) -> saga_pb2.Saga:
-        """Map one intent, or with None everything but the intents."""
+    def outline(self) -> bytes:
+        """Return a response with placeholders for all but the small payloads of intents, which need not be loaded."""
+        return _framed((piece for row in (None, *self._stored.saga.intents) for piece in self._outline_of(row)), b"")
+
+    def _outline_of(self, intent: Intent | None) -> list[bytes]:
         if intent is None:
-            part = saga_with_dead_letters(self._stored, self._definition)
+            return self._part(None).serialized()
+        size = self._stored.omitted_intents.get(intent.key) or len(intent.request) + len(intent.response or b"")
+        if size <= OUTLINE_STEP_BYTES:
+            return self._part(intent).serialized()
+        empty = replace(intent, request=b"", response=None if intent.response is None else b"")
+        part = saga_pb2.Saga(intents=[intent_message(self._stored, empty, self._definition, self._ledger_name)])
+        for name, payload in (payloads := named_payloads(part)).items():
+            omit(payload, name, (size // len(payloads) // OUTLINE_STEP_BYTES + 1) * OUTLINE_STEP_BYTES)
+        return [part.SerializeToString()]
+
+    def _part(self, intent: Intent | None) -> _Part:
+        """Map one intent, or with None everything but the intents."""
+        stored, name = self._stored, ""
+        if intent is None:
+            if len(stored.saga.output or b"") > CHUNK_BYTES:
+                stored, name = replace(stored, saga=replace(stored.saga, output=None)), "output"
+            part = saga_with_dead_letters(stored, self._definition)
         else:
-            part = saga_pb2.Saga(intents=[intent_message(self._stored, intent, self._definition, self._ledger_name)])
-        return show_as_bytes(part, self._definition)
+            if len(intent.request) > CHUNK_BYTES:
+                intent, name = replace(intent, request=b""), f"{intent.step}/{intent.direction.lower()}/request"
+            part = saga_pb2.Saga(intents=[intent_message(stored, intent, self._definition, self._ledger_name)])
+        show_as_bytes(part, self._definition)
+        if not name or (large := shown_payload(self._stored, self._definition, name)) is None:
+            return _Part(part)
+        (part.output if intent is None else part.intents[0].request).CopyFrom(large[0])
+        return _Part(part, name, large[1])
 
     def _shrunk(self, room_bytes: int, payload_room_bytes: int, *, keeps_responses: bool) -> Iterator[bytes]:
         """Serialize the parts with placeholders, then again those whose payloads fit after all."""
@@ -96,8 +153,8 @@ class SagaEncoder:
         parts: list[bytes] = []
         for index, row in enumerate(rows):
             part = self._part(row)
-            omitted += _omit_payloads(part, index, keep=())
-            parts.append(part.SerializeToString())
+            omitted += part.omit_payloads(index, keep=())
+            parts.append(b"".join(part.serialized()))
         limit_bytes, room_bytes = room_bytes, room_bytes - sum(map(len, parts))
         if room_bytes < 0:
             yield from _without_oldest_rows(parts, -room_bytes)
@@ -116,15 +173,10 @@ class SagaEncoder:
                 kept.setdefault(each.part, set()).add(each.name)
         for index, row in enumerate(rows):
             if index in kept:
-                _omit_payloads(part := self._part(row), index, keep=kept[index])
-                yield from saga_parts(part)
+                (part := self._part(row)).omit_payloads(index, keep=kept[index])
+                yield from part.serialized()
             else:
                 yield parts[index]
-
-
-def _omit_payloads(part: saga_pb2.Saga, index: int, *, keep: Container[str]) -> list[_Omitted]:
-    found = ((name, omit(payload, name)) for name, payload in named_payloads(part).items() if name not in keep)
-    return [_Omitted(name, *sizes, index) for name, sizes in found if sizes is not None]
 
 
 def _without_oldest_rows(parts: list[bytes], excess_bytes: int) -> Iterator[bytes]:
@@ -138,13 +190,10 @@ def _without_oldest_rows(parts: list[bytes], excess_bytes: int) -> Iterator[byte
     yield from parts[summary.omitted_intent_count + 1 :]
 
 
-def _joined(parts: Iterable[bytes]) -> bytes:
-    """Unlike `bytes.join`, this holds one part at a time."""
+def _framed(pieces: Iterable[bytes], rest: bytes) -> bytes:
+    """Unlike `bytes.join`, this holds one piece at a time."""
     buffer = io.BytesIO()
-    for part in parts:
-        buffer.write(part)
+    buffer.writelines(pieces)
+    enclose(buffer, 0, _SAGA_FIELD)
+    buffer.write(rest)
     return buffer.getvalue()
-
-
-def _framed(body: bytes, rest: bytes) -> bytes:
-    return b"".join((*length_delimited(_SAGA_FIELD, [body]), rest))

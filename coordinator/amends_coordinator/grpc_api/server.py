@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import sys
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -18,6 +20,7 @@ from amends_coordinator.grpc_api.errors import status_of, to_status
 from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+from amends_coordinator.grpc_api.message_budget import RequestBudget
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
 from amends_coordinator.grpc_api.response_size import unstated_limit_bytes
@@ -81,6 +84,7 @@ class ApiSettings:
     ledger_name: str
     payload_limit_bytes: int
     saga_limit_bytes: int = 64 << 20
+    max_running_bytes: int = sys.maxsize
     default_response_limit_bytes: int | None = None
     propagators: frozenset[str] = PROPAGATORS
     health_port: int = 0
@@ -122,6 +126,7 @@ class Api:
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
             saga_limit_bytes=settings.saga_limit_bytes,
+            max_running_bytes=settings.max_running_bytes,
             default_response_limit_bytes=settings.default_response_limit_bytes,
             propagators=settings.propagators,
         )
@@ -270,6 +275,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     ledger_name: str,
     payload_limit_bytes: int,
     saga_limit_bytes: int,
+    max_running_bytes: int = sys.maxsize,
     default_response_limit_bytes: int | None = None,
     propagators: frozenset[str] = PROPAGATORS,
     admit: Admit | None = None,
@@ -283,7 +289,8 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         definitions=definitions,
         payload_limit_bytes=payload_limit_bytes,
     )
-    boundary = RequestBoundary(tracker, telemetry, lambda: unstated_limit_bytes(default_response_limit_bytes, ledger))
+    unstated_limit = partial(unstated_limit_bytes, default_response_limit_bytes, ledger)
+    boundary = RequestBoundary(tracker, telemetry, unstated_limit, RequestBudget(max_running_bytes))
     reader = SagaReader(
         runner=runner,
         ledger=ledger,

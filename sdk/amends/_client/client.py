@@ -34,7 +34,7 @@ from amends._client.open_saga import OpenSaga
 from amends._client.session import Session
 from amends._client.start_requests import StoredStart, start_request
 from amends._client.step_requests import StepRequests
-from amends._client.transport import Timeouts, Transport
+from amends._client.transport import LARGE_INPUT_BYTES, Timeouts, Transport
 from amends._credentials import Credentials
 from amends._definition.options import check_duration, check_identifier, check_instant, check_type
 from amends._definition.payloads import message_class
@@ -196,7 +196,9 @@ class SagaClient:
         deadline_s, transport = deadline_after(timeout), self._connection()
         request = start_request(saga, input, self._new_saga_id() if saga_id is None else saga_id, labels, metadata)
         handle = self.handle(saga, request.saga_id, output=output)
-        if timeout is None or timeout.total_seconds() > START_WAIT_S:
+        if len(request.input.value) > LARGE_INPUT_BYTES:  # The coordinator would hold the request while it waits.
+            request.wait_timeout.SetInParent()
+        elif timeout is None or timeout.total_seconds() > START_WAIT_S:
             request.wait_timeout.seconds = START_WAIT_S
         else:
             request.wait_timeout.FromTimedelta(timeout)

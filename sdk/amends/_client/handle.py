@@ -239,7 +239,8 @@ async def watch_saga(transport: Transport, saga_id: str) -> AsyncGenerator[saga_
     The request omits `known_write_count`, so every new stream starts with a message. Otherwise an idle stream that a
     proxy closes would look the same as an outage.
     """
-    request, doing = WatchSagaRequest(saga_id=saga_id), f"watching saga {saga_id!r}"
+    request = WatchSagaRequest(saga_id=saga_id, allow_outline=transport.takes_outlines)
+    doing = f"watching saga {saga_id!r}"
     outage, write_count, limit_s = None, None, transport.timeouts.unavailable_s
     while True:
         accepted = False

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby
+from typing import NamedTuple
 
 from google.protobuf import any_pb2
 
@@ -13,25 +15,66 @@ from amends.v1.saga_pb2 import OmittedPayload, Saga
 from amends.v1.saga_service_pb2 import GetSagaPayloadRequest, GetSagaPayloadResponse
 
 CONCURRENCY = 4
+BATCH_BYTES = 4 << 20
+"""The most that the coordinator returns at once."""
+BATCH_COUNT = 500
+
+_Fetch = Callable[[GetSagaPayloadRequest], Awaitable[GetSagaPayloadResponse]]
 
 
-async def with_omitted_payloads(
-    saga: Saga, fetch: Callable[[GetSagaPayloadRequest], Awaitable[GetSagaPayloadResponse]]
-) -> Saga:
+class _Omitted(NamedTuple):
+    payload: any_pb2.Any
+    placeholder: OmittedPayload
+
+    @property
+    def step(self) -> str:
+        return self.placeholder.name.rpartition("/")[0].partition("/")[0]
+
+
+async def with_omitted_payloads(saga: Saga, fetch: _Fetch) -> Saga:
     """Replace each `OmittedPayload` in place. One stays if retention has removed its payload meanwhile."""
     calls = (payload for intent in saga.intents for payload in (intent.request, intent.response))
-    omitted = [each for each in (saga.input, saga.output, *calls) if each.Is(OmittedPayload.DESCRIPTOR)]
+    found = (each for each in (saga.input, saga.output, *calls) if each.Is(OmittedPayload.DESCRIPTOR))
+    if not (omitted := [_Omitted(each, OmittedPayload.FromString(each.value)) for each in found]):
+        return saga
+    batches = list(_batches(omitted))
 
-    async def fill(payload: any_pb2.Any) -> None:
-        placeholder = OmittedPayload.FromString(payload.value)
-        request, chunks = GetSagaPayloadRequest(saga_id=saga.saga_id, name=placeholder.name), list[bytes]()
-        with suppress(InvalidRequestError):
-            while not chunks or request.offset:
-                response = await fetch(request)
-                chunks.append(response.payload.value or response.chunk)
-                request.offset = response.next_offset
-            payload.type_url, payload.value = placeholder.type_url, b"".join(chunks)
+    async def fill_all(batch: list[_Omitted]) -> None:
+        while batch:
+            del batch[: await _fill(saga.saga_id, batch, fetch)]
 
-    for start in range(0, len(omitted), CONCURRENCY):
-        await asyncio.gather(*map(fill, omitted[start : start + CONCURRENCY]))
+    for start in range(0, len(batches), CONCURRENCY):
+        await asyncio.gather(*map(fill_all, batches[start : start + CONCURRENCY]))
     return saga
+
+
+def _batches(omitted: Sequence[_Omitted]) -> Iterator[list[_Omitted]]:
+    """The coordinator reads all payloads of a step together, so they share a batch."""
+    batch, size_bytes = list[_Omitted](), 0
+    for step, group in groupby(sorted(omitted, key=lambda each: each.step), key=lambda each: each.step):
+        members = list(group)
+        step_bytes = sum(each.placeholder.size_bytes for each in members) if step else BATCH_BYTES
+        if batch and (size_bytes + step_bytes > BATCH_BYTES or len(batch) >= BATCH_COUNT):
+            yield batch
+            batch, size_bytes = [], 0
+        batch += members
+        size_bytes += step_bytes
+    yield batch
+
+
+async def _fill(saga_id: str, batch: Sequence[_Omitted], fetch: _Fetch) -> int:
+    """Fetch the first payload and any that come with it. Return how many of the batch are done."""
+    first, names = batch[0], [each.placeholder.name for each in batch]
+    request = GetSagaPayloadRequest(saga_id=saga_id, name=names[0], further_names=names[1:])
+    with suppress(InvalidRequestError):
+        response = await fetch(request)
+        if response.HasField("payload"):
+            for each, payload in zip(batch, (response.payload, *response.further_payloads), strict=False):
+                each.payload.CopyFrom(payload)
+            return 1 + len(response.further_payloads)
+        chunks = [response.chunk]
+        while response.next_offset:
+            response = await fetch(GetSagaPayloadRequest(saga_id=saga_id, name=names[0], offset=response.next_offset))
+            chunks.append(response.chunk)
+        first.payload.type_url, first.payload.value = first.placeholder.type_url, b"".join(chunks)
+    return 1

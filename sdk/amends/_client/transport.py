@@ -34,6 +34,9 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 Detail = TypeVar("Detail", ErrorInfo, BadRequest, RetryInfo)
 
+LARGE_INPUT_BYTES = 128 << 10
+LARGE_START_COUNT = 16
+"""A client sends this many starts with a large input at once. More would only wait in the coordinator's memory."""
 PROBE_WAIT_S = 0.1
 """The server-side wait of a retried long poll. It is short so that a response arrives before any proxy times out."""
 _NODE_FAILURES = ("NO_COORDINATOR", "NO_ANSWER", "STOPPING", "LEDGER_UNAVAILABLE")
@@ -102,11 +105,13 @@ class Transport:
         self.sagas = SagaServiceStub(self.channel)
         enabled = (batching or channel is None) and allows_batching(overrides)
         self.batcher = StartBatcher(self.channel, enabled=enabled, identity=partial(_identity, credentials))
-        self.notices = Notices(partial(self.get, deadline_s=-math.inf))
+        self.notices = Notices(self._outline)
         # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
         limit = overrides.get("grpc.max_receive_message_length", -1)
         self._metadata = (("amends-max-response-bytes", str(2**31 - 1 if limit < 0 else limit)),)
+        self.takes_outlines: bool = limit < 0  # Chunks lack a payload's marks, and so do an outline's placeholders.
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
+        self._large_starts = asyncio.Semaphore(LARGE_START_COUNT)
         self._closed = False
         self._answered_s = -math.inf
 
@@ -171,9 +176,14 @@ class Transport:
 
     async def get(self, saga_id: str, *, deadline_s: float = math.inf) -> Saga:
         """Fetch a saga with its intents and dead letters."""
-        request, doing = GetSagaRequest(saga_id=saga_id), f"getting saga {saga_id!r}"
+        request, doing = GetSagaRequest(saga_id=saga_id, allow_outline=self.takes_outlines), f"getting saga {saga_id!r}"
         response = await self.call(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)
         return await self.whole(response.saga, doing=doing, deadline_s=deadline_s)
+
+    async def _outline(self, saga_id: str) -> Saga:
+        """Make one attempt to fetch a saga, whose payloads may be omitted."""
+        request = GetSagaRequest(saga_id=saga_id, allow_outline=True)
+        return (await self.call_once(self.sagas.GetSaga, request, doing=f"getting saga {saga_id!r}")).saga
 
     async def whole(self, saga: Saga, *, doing: str, deadline_s: float = math.inf) -> Saga:
         """Fetch the payloads that the coordinator omitted from a large saga."""
@@ -194,8 +204,11 @@ class Transport:
         wait, doing = request.wait_timeout, f"starting saga {request.saga_id!r}"
         timeout_s = self.timeouts.call_s + wait.seconds + wait.nanos / 1e9
 
-        def unary() -> Awaitable[StartSagaResponse]:
+        def send() -> Awaitable[StartSagaResponse]:
             return self.sagas.StartSaga(request, timeout=timeout_s, metadata=(*self._metadata, *trace.items()))
+
+        def unary() -> Awaitable[StartSagaResponse]:
+            return self._in_turn(send) if len(request.input.value) > LARGE_INPUT_BYTES else send()
 
         batched = partial(self.batcher.start, request, timeout_s=timeout_s, trace=trace, unary=unary)
         outage, maybe_started = None, False
@@ -208,8 +221,12 @@ class Transport:
                 limit_s = math.inf if waits and maybe_started else self._retry_limit_s(error)
                 if not await outage.back_off(error, limit_s=limit_s, deadline_s=deadline_s):
                     raise
-            if request.HasField("wait_timeout"):
+            if request.HasField("wait_timeout") and len(request.input.value) <= LARGE_INPUT_BYTES:
                 wait.FromMilliseconds(int(PROBE_WAIT_S * 1_000))
+
+    async def _in_turn(self, send: Callable[[], Awaitable[Response]]) -> Response:
+        async with self._large_starts:
+            return await send()
 
     async def stream(
         self, rpc: grpc.aio.UnaryStreamMultiCallable[Request, Response], request: Request, *, doing: str

@@ -421,7 +421,7 @@ class OmittedPayload(_message.Message):
     type_url: _builtins.str
     """Type URL of the payload."""
     size_bytes: _builtins.int
-    """Size of the serialized payload."""
+    """Size of the serialized payload. With `allow_outline`, an estimate."""
     def __init__(
         self,
         *,

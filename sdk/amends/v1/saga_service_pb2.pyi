@@ -321,16 +321,22 @@ class GetSagaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SAGA_ID_FIELD_NUMBER: _builtins.int
+    ALLOW_OUTLINE_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
+    allow_outline: _builtins.bool
+    """If the saga has more than 16 MiB, replace all but the small payloads of its intents with `OmittedPayload`. The
+    coordinator then does not read them, which halves the cost for a client that fetches them anyway. Default: false.
+    """
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
+        allow_outline: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_outline", b"allow_outline", "saga_id", b"saga_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -369,22 +375,28 @@ class GetSagaPayloadRequest(_message.Message):
     SAGA_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    FURTHER_NAMES_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     name: _builtins.str
     """"input", "output" or "{step}/{action, compensation or lookup}/{request or response}". Required."""
     offset: _builtins.int
     """`next_offset` of the previous response. Default 0."""
+    @_builtins.property
+    def further_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """More requests and responses to return with the payload in `name`, as far as they fit. At most 1,000. Optional."""
+
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
         name: _builtins.str = ...,
         offset: _builtins.int = ...,
+        further_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "offset", b"offset", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["further_names", b"further_names", "name", b"name", "offset", b"offset", "saga_id", b"saga_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -399,13 +411,18 @@ class GetSagaPayloadResponse(_message.Message):
     PAYLOAD_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
     NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    FURTHER_PAYLOADS_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
     """Up to 3 MiB of the serialized payload from `offset`, if `payload` is unset."""
     next_offset: _builtins.int
     """Offset of the next chunk, or 0 after the last one."""
     @_builtins.property
     def payload(self) -> _any_pb2.Any:
-        """The whole payload, if it has at most 3 MiB and `offset` is 0."""
+        """The whole payload, if `offset` is 0 and it has at most 3 MiB or fits `amends-max-response-bytes`."""
+
+    @_builtins.property
+    def further_payloads(self) -> _containers.RepeatedCompositeFieldContainer[_any_pb2.Any]:
+        """The payloads of the first few `further_names`, in their order. Request the others again."""
 
     def __init__(
         self,
@@ -413,10 +430,11 @@ class GetSagaPayloadResponse(_message.Message):
         payload: _any_pb2.Any | None = ...,
         chunk: _builtins.bytes = ...,
         next_offset: _builtins.int = ...,
+        further_payloads: _abc.Iterable[_any_pb2.Any] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "next_offset", b"next_offset", "payload", b"payload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "further_payloads", b"further_payloads", "next_offset", b"next_offset", "payload", b"payload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -626,19 +644,23 @@ class WatchSagaRequest(_message.Message):
 
     SAGA_ID_FIELD_NUMBER: _builtins.int
     KNOWN_WRITE_COUNT_FIELD_NUMBER: _builtins.int
+    ALLOW_OUTLINE_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     known_write_count: _builtins.int
     """The last `Saga.write_count` that the client received. Only later changes are sent. 0: send the current state first."""
+    allow_outline: _builtins.bool
+    """As in `GetSagaRequest`. Default: false."""
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
         known_write_count: _builtins.int = ...,
+        allow_outline: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_write_count", b"known_write_count", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_outline", b"allow_outline", "known_write_count", b"known_write_count", "saga_id", b"saga_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

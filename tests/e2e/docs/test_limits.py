@@ -3,16 +3,18 @@
 import re
 
 from amends import _batching, _bulk, _metadata, _payload_json
+from amends._client import transport
 from amends.outbox import publishing
 from amends_coordinator.core import text
 from amends_coordinator.core.model import client, plan, saga
 from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
 from amends_coordinator.definitions.validation import durations, flow, step_order
-from amends_coordinator.engine.execution import size_limits
+from amends_coordinator.engine.execution import responses, size_limits
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api import errors, response_budget, response_size, server, trace_context, validation
+from amends_coordinator.grpc_api import errors, message_budget, response_size, server, trace_context, validation
 from amends_coordinator.grpc_api.servicers import operator_service, static_requests, statistics
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 from amends_coordinator.settings import Settings
 from tests.support.docs.pages import DOCS
 
@@ -72,9 +74,22 @@ def test_table_has_the_limits_of_the_code():
 
 def test_large_reads_have_the_limits_of_the_code():
     assert numbers(PAGE.partition("## Large reads")[2].partition("##")[0]) == [
-        response_budget.SMALL_BYTES,
-        response_budget.CAPACITY_BYTES,
-        response_budget.LONGEST_TURN_S,
+        message_budget.SMALL_BYTES,
+        message_budget.CAPACITY_BYTES,
+        message_budget.LONGEST_TURN_S,
+    ]
+
+
+def test_large_messages_have_the_limits_of_the_code():
+    assert numbers(PAGE.partition("## Many large messages at once")[2].partition("##")[0]) == [
+        message_budget.SMALL_BYTES,
+        message_budget.CAPACITY_BYTES,
+        message_budget.LONGEST_REQUEST_TURN_S,
+        transport.LARGE_INPUT_BYTES,
+        transport.LARGE_START_COUNT,
+        LARGE_BYTES,
+        responses.LEAST_CALL_COUNT,
+        responses.UNANSWERED_ITEM_COUNT,
     ]
 
 

@@ -1,17 +1,22 @@
 """Reading a large saga takes bounded memory, and sagas from before the size limit still finish."""
 
 import asyncio
+import base64
 import sqlite3
 from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
 
+import grpc
 import pytest
 
-from amends import Committed, Compensated, Saga
+from amends import Committed, Compensated, ParticipantServer, Saga, Service
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.grpc_api import response_budget
+from amends_coordinator.auth.errors import OverloadedError
+from amends_coordinator.grpc_api import message_budget
 from amends_coordinator.grpc_api.mapping import saga_with_rows
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder
+from amends_coordinator.grpc_api.servicers import reading
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.migrate import VERSION_TABLE
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput, UndoRequest
@@ -87,11 +92,107 @@ async def test_loads_read_only_the_payloads_that_they_need(tmp_path, request, le
         loaded = await asyncio.gather(*(ledger.load("large") for _ in range(8)))
         requests = {id(each.request): each.request for stored in loaded for each in stored.saga.intents if each.method}
         assert [DoRequest.FromString(each).name for each in requests.values()] == [NOTE] * 9, "one copy of each"
-        outline, step = await ledger.load_outline("large"), await ledger.load_step("large", "s3")
+        outline, step = await ledger.load_outline("large"), await ledger.load_steps("large", ["s3"])
         assert outline.saga.payload_bytes + outline.omitted_bytes == loaded[0].saga.payload_bytes
         assert outline.saga.payload_bytes < 2 * len(NOTE)
         assert tuple(step.saga.intents) == (loaded[0].saga.intents[3],)
         assert step.saga.payload_bytes < 2 * len(NOTE)
+
+
+@dataclass
+class Texts:
+    texts: list[str]
+    absent: list[str] | None = None
+
+
+@dataclass
+class Text:
+    text: str
+
+
+texts = Service("large.Texts")
+
+
+@texts.step
+async def measure(request: Texts) -> Texts:
+    return Texts([f"{len(each)} {each[-1]}" * 500 for each in request.texts], absent=[])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("on_postgres", [False, True])
+async def test_encrypted_request_and_output_of_many_megabytes_stay_whole(tmp_path, request, monkeypatch, on_postgres):
+    (keys := tmp_path / "keys").write_text(f"k {base64.b64encode(bytes(32)).decode()}")
+    settings = {"ledger_url": request.getfixturevalue("postgres_ledger")} if on_postgres else {}
+    saga, text = Saga("many", input=Text, output=Texts), "t" * 999_999 + "!"
+    for name, count in (("large", 9), ("small", 1), ("tiny", 0)):
+        saga.retriable(name, measure(Texts([saga.input.text] * count)))
+    saga.output(Texts)(texts=[saga.input.text] * 9)
+    settings["encryption_key_file"] = str(keys)
+    async with embedded_coordinator(tmp_path, **settings) as coordinator:
+        server = ParticipantServer("texts", coordinator=coordinator.address, stop_grace_s=0.1)
+        server.add(texts)
+        async with server:
+            end = await coordinator.client.run(saga, Text(text), saga_id="s")
+        assert end.output == Texts([text] * 9)
+    async with embedded_coordinator(tmp_path, **settings) as coordinator:  # which shares no payload with a driver
+        from_outline = await coordinator.client.get("s")
+        monkeypatch.setattr(reading, "OUTLINE_BYTES", 1 << 30)
+        assert from_outline == await coordinator.client.get("s")
+    assert from_outline.intents[0].request.value.count(text.encode()) == from_outline.output.value.count(b"!") == 9
+    assert from_outline.intents[0].response.value.count(b"1000000 !") == 9 * 500
+
+
+async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_path, monkeypatch):
+    monkeypatch.setattr(reading, "OUTLINE_BYTES", len(NOTE))
+    monkeypatch.setattr(reading, "BATCH_BYTES", 3 * len(NOTE) + 1_000)
+    async with serving(tmp_path) as coordinator:
+        handle = await waiting(coordinator, 9)
+        whole = (await coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id="large"))).saga
+        monkeypatch.setattr(SqlLedger, "load", None)
+        outline = (await coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id="large", allow_outline=True))).saga
+        first, *names = [saga_pb2.OmittedPayload.FromString(each.request.value).name for each in outline.intents[:9]]
+
+        async def fetch(*further_names):
+            request = pb.GetSagaPayloadRequest(saga_id="large", name=first, further_names=further_names)
+            return await coordinator.sagas.GetSagaPayload(request)
+
+        batch = await fetch(*names)
+        assert [batch.payload, *batch.further_payloads] == [each.request for each in whole.intents[:3]]
+        assert len((await fetch(names[0], "unknown/action/request", names[1])).further_payloads) == 1
+        assert (await fetch(*[first] * 1_000)).ByteSize() < 4 << 20
+        with pytest.raises(grpc.aio.AioRpcError, match="at most 1000 names"):
+            await fetch(*[first] * 1_001)
+        assert (await handle.get()).intents == whole.intents
+
+
+async def test_large_requests_take_turns_and_are_refused_beyond_a_total(monkeypatch):
+    monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
+    size, finish, served = message_budget.CAPACITY_BYTES // 2, asyncio.Event(), []
+    budget = message_budget.RequestBudget(5 * size)
+
+    async def serve(number):
+        async with budget.admitted(size):
+            served.append(number)
+            await finish.wait()
+
+    requests = [asyncio.create_task(serve(number)) for number in range(5)]
+    with pytest.raises(OverloadedError, match="AMENDS_MAX_RUNNING_BYTES"):
+        await asyncio.create_task(serve(5))
+    assert served == [0, 1]
+    finish.set()
+    await asyncio.gather(*requests)
+    await asyncio.create_task(serve(6))
+    assert served == [0, 1, 2, 3, 4, 6]
+
+
+@pytest.mark.slow
+async def test_sdk_sends_a_burst_of_large_starts_that_the_coordinator_would_refuse_at_once(tmp_path, caplog):
+    saga, given = Saga("burst", input=ScenarioInput), ScenarioInput(note=NOTE * 2)
+    saga.step("only", Do(name="a")).compensated_by(Undo(name="a"))
+    async with serving(tmp_path, max_running_bytes=20 * len(given.note)) as coordinator:
+        ends = await asyncio.gather(*(coordinator.client.run(saga, given) for _ in range(40)))
+    assert {type(end) for end in ends} == {Committed}
+    assert "reached its limit" not in caplog.text
 
 
 async def test_page_loads_few_more_sagas_than_it_returns(tmp_path, monkeypatch):
@@ -132,7 +233,7 @@ async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, m
 
 
 async def test_large_responses_take_turns(monkeypatch):
-    budget, size = response_budget.ResponseBudget(), response_budget.CAPACITY_BYTES // 4
+    budget, size = message_budget.MessageBudget(), message_budget.CAPACITY_BYTES // 4
     active, peak = [], 0
 
     async def respond(size_bytes):
@@ -146,7 +247,7 @@ async def test_large_responses_take_turns(monkeypatch):
 
     await asyncio.gather(*map(respond, [size] * 10 + [100 * size] + [size] * 10))
     assert peak == 4 * size
-    monkeypatch.setattr(response_budget, "LONGEST_TURN_S", 0)
+    monkeypatch.setattr(message_budget, "LONGEST_TURN_S", 0)
     (await budget.reserve(100 * size)).start_sending()  # this client never reads
     await asyncio.wait_for(asyncio.create_task(respond(size)), 30)
 

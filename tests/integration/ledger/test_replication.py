@@ -175,7 +175,7 @@ CALLS = {
     "purge": lambda ledger: ledger.purge(ended_before=after(0), limit=1),
     "load": lambda ledger: ledger.load("new"),
     "load_outline": lambda ledger: ledger.load_outline("new"),
-    "load_step": lambda ledger: ledger.load_step("new", "authorize"),
+    "load_steps": lambda ledger: ledger.load_steps("new", ["authorize"]),
     "write_counts": lambda ledger: ledger.write_counts(["old"]),
     "due_versions": lambda ledger: ledger.due_versions(after(1)),
     "list_sagas": lambda ledger: ledger.list_sagas(SagaFilter(), limit=9, before=None),

@@ -60,7 +60,7 @@ def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
             event.listen(engine, "before_cursor_execute", note)
             run_query(connection)
             event.remove(engine, "before_cursor_execute", note)
-            statement, values = asked[0]
+            statement, values = next(each for each in asked if not each[0].startswith("PRAGMA"))
             rows = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN {statement}", values).fetchall()
             return "\n".join(str(row[3]) for row in rows)
     finally:

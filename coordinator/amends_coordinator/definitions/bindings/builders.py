@@ -31,6 +31,7 @@ from amends_coordinator.definitions.bindings.python_targets import (
 )
 from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import BindingError, DamagedPayloadError
+from amends_coordinator.definitions.payloads.serialization import serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path
 
@@ -109,8 +110,10 @@ class Builder:
             if binding.WhichOneof("source") in ("saga", "failure")
         ) + tuple(_fan_out_puts(template, place, scope.flow))
 
-    def build(self, saga: Saga, item: StepName | None = None) -> bytes:
+    def build(self, saga: Saga, item: StepName | None = None, *, is_large: bool = False) -> bytes:
         """Return the serialized message. The builder of a fan-out needs the step name of an `item`.
+
+        `is_large` saves memory at the cost of time, and does not change the result.
 
         Raises:
             BindingError: A source is missing, or its value does not fit.
@@ -129,6 +132,8 @@ class Builder:
                         mark_default(target, built)
             for put in self._puts:
                 put(saga, own, built)
+            if is_large and (self._place.step is None or built.IsInitialized()):
+                return serialize_large(built)
             if self._place.step is None:  # A missing required field in the output must not block the commit.
                 return built.SerializePartialToString(deterministic=True)
             return built.SerializeToString(deterministic=True)

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import suppress
 from operator import attrgetter
+from threading import Lock
 from typing import TYPE_CHECKING
 
+from cachetools import LRUCache, cached
 from google.protobuf.message import DecodeError, EncodeError, Message
 
 from amends_coordinator.core.model.ids import StepName, item_name
@@ -22,7 +24,7 @@ from amends_coordinator.definitions.errors import DamagedPayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Hashable, Iterable, Iterator, Sequence
 
     from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.core.model.saga import Intent, Saga
@@ -32,6 +34,9 @@ if TYPE_CHECKING:
 _INPUT, _ITEM = "input", "item"
 _ELEMENT_BYTES = 2
 """The smallest tag and length of an element in a list or a map."""
+
+_measured = LRUCache["Hashable", int](8_192)
+"""The measured actions of sagas near their limit. Each forecast would otherwise parse all their payloads again."""
 
 
 class TemplateSize:
@@ -67,11 +72,18 @@ class TemplateSize:
         return self.shared_bytes(saga, measure=measure) + self.own_bytes(saga, (step,), measure=measure)
 
 
+def _action_key(source: _Source, saga: Saga, action: Intent, /) -> Hashable:
+    """Identify one version of an action's payloads without holding them."""
+    sizes = len(action.request), None if action.response is None else len(action.response)
+    return source.identity, saga.id, action.step, action.updated_time, sizes
+
+
 class _Source:
     """The fields that a template copies from the input, from an item, or from a step's requests or responses."""
 
     def __init__(self, kind: str, step: StepName, paths: Counter[str], scope: BindingScope) -> None:
         self.step, self._kind, self._paths, self._scope = step, kind, paths, scope
+        self.identity = object()  # A cache that held the source would keep its definition in memory.
         # Distinct fields of a payload add up to at most the payload.
         self.copy_count = max(sum(paths[each] for each in _with_parents(path)) for path in paths)
 
@@ -83,9 +95,8 @@ class _Source:
             return self.copy_count * self._payload_bytes(saga, steps)
         total = 0
         with suppress(DecodeError, EncodeError, DamagedPayloadError, UnreadableResponseError):
-            for value in self._values(saga, steps):
-                for path, count in self._paths.items():
-                    total += count * _value_bytes(attrgetter(path)(value) if path else value)
+            for size in self._sizes(saga, steps):
+                total += size
         return total
 
     def _payload_bytes(self, saga: Saga, steps: Sequence[StepName]) -> int:
@@ -97,17 +108,25 @@ class _Source:
             return len(saga.input)
         return sum(len(getattr(action, kind.removeprefix("step_")) or b"") for action in _actions(saga, steps))
 
-    def _values(self, saga: Saga, steps: Sequence[StepName]) -> Iterator[Value]:
+    def _sizes(self, saga: Saga, steps: Sequence[StepName]) -> Iterator[int]:
         if self._kind == _INPUT:
-            yield message_class(self._scope.input).FromString(saga.input)
+            yield self._bound_bytes(message_class(self._scope.input).FromString(saga.input))
         elif self._kind == _ITEM:
             items = self._scope.flow.items(self.step)(saga.payloads)
-            yield from (items[index] for step in steps if (index := int(step.partition(".")[2])) < len(items))
+            indexes = (int(step.partition(".")[2]) for step in steps)
+            yield from (self._bound_bytes(items[index]) for index in indexes if index < len(items))
         else:
-            for action in _actions(saga, steps):
-                part, types = self._kind.removeprefix("step_"), self._scope.steps[self.step]
-                if payload := stored_part(action, part, types.request, types.response):
-                    yield message_class(getattr(types, part)).FromString(payload)
+            yield from (self._action_bytes(saga, action) for action in _actions(saga, steps))
+
+    @cached(_measured, key=_action_key, lock=Lock())
+    def _action_bytes(self, _: Saga, action: Intent, /) -> int:
+        part, types = self._kind.removeprefix("step_"), self._scope.steps[self.step]
+        payload = stored_part(action, part, types.request, types.response)
+        return self._bound_bytes(message_class(getattr(types, part)).FromString(payload)) if payload else 0
+
+    def _bound_bytes(self, value: Value) -> int:
+        paths = self._paths.items()
+        return sum(count * _value_bytes(attrgetter(path)(value) if path else value) for path, count in paths)
 
 
 def _with_parents(path: str) -> set[str]:

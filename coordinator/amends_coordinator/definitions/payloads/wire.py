@@ -20,6 +20,7 @@ from amends._payload_marks import (
 from amends._payload_reading import has_value
 from amends._payload_rules import field_rule
 from amends.v1.payload_marks_pb2 import MarksTable, PayloadMarks
+from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
 if TYPE_CHECKING:
@@ -37,8 +38,12 @@ def detached(value: bytes, kind: Descriptor) -> tuple[bytes, MarksTable | None]:
         message = message_class(kind).FromString(value)
     except DecodeError:
         return value, None
-    table = detach(message)
-    return (message.SerializePartialToString(deterministic=True), table) if table.runs else (value, None)
+    is_large = len(value) > LARGE_MESSAGE_BYTES
+    if not (table := detach(message, removes=not is_large)).runs:
+        return value, None
+    if is_large:
+        return serialize_large(message, without_marks=True), table
+    return message.SerializePartialToString(deterministic=True), table
 
 
 def request_to_send(request: bytes, kind: Descriptor) -> tuple[bytes, Metadata]:

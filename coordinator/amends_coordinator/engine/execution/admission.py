@@ -6,10 +6,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.guards import ROLLING_BACK
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.saga import idempotency_key
-from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from amends_coordinator.engine.execution.quotas import queued_us, quota_name
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
@@ -18,7 +20,6 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.events import EventContext
     from amends_coordinator.core.model.ids import SagaId, StepName
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.quotas import QuotaReservation
     from amends_coordinator.ports.ledger import StoredSaga
@@ -29,13 +30,14 @@ if TYPE_CHECKING:
 
 _QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
 _MEMORY_FULL = "this node's memory for sagas is full; this saga is queued in the ledger"
+_ROLLING_BACK = "a rollback began while the call waited for memory for its response"
 _STOPPING = "this node is stopping; the saga's next owner makes the call"
 
 
 class Admission:
     """The gate in front of one loaded saga's calls. A call that is not admitted ends as not sent."""
 
-    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "reservation")
+    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "reservation", "turns")
 
     def __init__(self, stored: StoredSaga, context: DriverContext, reservation: QuotaReservation) -> None:
         self._context = context
@@ -43,6 +45,23 @@ class Admission:
         self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
         self.reservation = reservation
         self.draining = False
+        self.turns: dict[CallKey, str] = {}
+        """The method of each call that counts in `ResponseLimiter`."""
+
+    async def take_turn(self, key: CallKey, method: str) -> None:
+        """Wait until there is memory for a call's response."""
+        self.end_turn(key)
+        await self._context.responses.acquire(method)
+        self.turns[key] = method
+
+    def end_turn(self, key: CallKey) -> None:
+        """Idempotent."""
+        if (method := self.turns.pop(key, None)) is not None:
+            self._context.responses.release(method)
+
+    def record_response(self, key: CallKey, method: str, response: bytes | None) -> None:
+        if response is not None and (len(response) > LARGE_BYTES or key in self.turns):
+            self._context.responses.record(method, len(response))
 
     def drain(self, saga_id: SagaId, calls: Iterable[CallKey]) -> None:
         """In a cluster, leave unsent calls to the next owner. Cancelled later, their outcome would be unknown."""
@@ -80,6 +99,13 @@ class Admission:
         if answer is None and self._context.memory.is_leaving(saga.id):
             return Answer(outcome=Outcome.NOT_SENT, message=_MEMORY_FULL)
         return answer
+
+    @staticmethod
+    def withdrawn(before: SagaState, state: SagaState, direction: Direction) -> Answer | None:
+        """Return the result of an action whose saga began to roll back while the call waited for its turn, or None."""
+        if direction is Direction.ACTION and state in ROLLING_BACK and before not in ROLLING_BACK:
+            return Answer(outcome=Outcome.NOT_SENT, message=_ROLLING_BACK, reason=FULL)
+        return None
 
     def refusal(self, name: str) -> Answer | None:
         """Return the result of an attempt that draining or a full quota keeps back, or None if it may be sent."""

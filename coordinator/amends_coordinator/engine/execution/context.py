@@ -11,6 +11,7 @@ from amends_coordinator.engine.execution.holds import ActiveHolds
 from amends_coordinator.engine.execution.idle_sagas import IdleSagas
 from amends_coordinator.engine.execution.memory import MemoryBudget
 from amends_coordinator.engine.execution.pauses import PauseDetector
+from amends_coordinator.engine.execution.responses import ResponseLimiter
 from amends_coordinator.engine.execution.size_limits import SizeLimits
 from amends_coordinator.engine.execution.uptime import UptimeTracker
 
@@ -42,6 +43,10 @@ class DriverContext:
     @cached_property
     def memory(self) -> MemoryBudget:
         return MemoryBudget(self.settings.max_running_bytes)
+
+    @cached_property
+    def responses(self) -> ResponseLimiter:
+        return ResponseLimiter(self.settings.max_running_bytes // 3)
 
     @cached_property
     def pauses(self) -> PauseDetector:

@@ -242,6 +242,8 @@ class Driver:
             await self._reload()
             event = Woken(self._context.event_context())
         decision, before = await self._write(event)
+        if self._admission.turns and isinstance(event, AttemptEnded):
+            self._admission.end_turn((event.step, event.direction))
         if decision.changed:
             for intent in decision.records.intents:
                 self._context.telemetry.intent_moved(decision.saga, intent)
@@ -400,28 +402,30 @@ class Driver:
         """Make one attempt and queue its result, unless it is cancelled."""
         effect, context, admission = call.effect, self._context, self._admission
         token, interrupted, name = context.pauses.enter(), False, ""
-        call.has_begun = True
+        call.has_begun, withdrawn = True, None
         try:
-            if self._cancelling:
-                await asyncio.wait(self._cancelling.values())
-            if not context.lease.holds:
-                await context.lease.held()
-            intent, now = self._saga.intent(*call.key), context.clock.now()
+            intent = self._saga.intent(*call.key)
             assert intent is not None
-            interrupted = now - intent.attempt_start_time > PAUSE_US  # held up by the lease or a slow insert
+            if self._cancelling or not context.lease.holds or context.responses.limits(intent.method, effect.step):
+                withdrawn = await self._wait_until_ready(call.key, intent.method)
+                intent = self._saga.intent(*call.key) or intent
+            now = context.clock.now()
+            interrupted = now - intent.attempt_start_time > PAUSE_US  # held up by a turn, the lease or a slow insert
             request = call_request(
                 self._saga, intent, effect, self._definition, context.settings, now, directory=context.directory
             )
             held, name = admission.held(self._saga, request), admission.quota_name(request)
-            answer = held or admission.refusal(name)
+            answer = held or withdrawn or admission.refusal(name)
             if answer is None:
                 answer = await context.participants.call(request)
                 self._reservation.record_answer(name, answer)
+                admission.record_response(call.key, intent.method, answer.response)
             if held is None and answer.outcome is Outcome.NOT_SENT:
                 held = admission.held(self._saga, request)  # a new hold may have withdrawn the call
                 answer = held or answer
             interrupted |= held is not None  # time under a hold is not charged
         except asyncio.CancelledError:
+            admission.end_turn(call.key)
             if call.absorb_cancellation():
                 return
             raise
@@ -435,6 +439,19 @@ class Driver:
         self._calls.pop(call.key, None)
         at = admission.attempt_context(call.key, name, answer, interrupted=interrupted)
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
+
+    async def _wait_until_ready(self, key: tuple[StepName, Direction], method: str) -> Answer | None:
+        """Wait for a call's turn, for cancelled calls and for the lease. Return its result if it is withdrawn."""
+        withdrawn = None
+        if self._context.responses.limits(method, key[0]):
+            state = self._saga.state
+            await self._admission.take_turn(key, method)
+            withdrawn = self._admission.withdrawn(state, self._saga.state, key[1])
+        if self._cancelling:
+            await asyncio.wait(self._cancelling.values())
+        if not self._context.lease.holds:
+            await self._context.lease.held()
+        return withdrawn
 
     async def _resume(self) -> None:
         await self._decide_all()
@@ -494,6 +511,8 @@ class Driver:
         tasks = tuple(self._tasks)
         for task in tasks:
             task.cancel()
+        for key in tuple(self._admission.turns):
+            self._admission.end_turn(key)
         if tasks:
             await asyncio.gather(*tasks, return_exceptions=True)
 

@@ -18,6 +18,7 @@ from amends_coordinator.core.model.ids import Instant, StepName, declared_name, 
 from amends_coordinator.core.model.plan import MAX_ITEMS, ForEachPlan, UnreadableResponseError
 from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, Direction, IntentState
 from amends_coordinator.definitions.errors import BindingError, PayloadError
+from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -58,12 +59,12 @@ class SizeLimits:
         if intent.direction is not ACTION or declared_name(intent.step) in definition.plan.forward_only:
             limit_bytes = max(MUST_SUCCEED_LIMIT_BYTES, 4 * limit_bytes)
         is_small = saga.client is None and definition.largest_growth(saga.payload_bytes) <= UNMEASURED_BYTES
-        size = None if is_small else definition.size_of(*intent.key)
+        size, least_bytes = None if is_small else definition.size_of(*intent.key), 0
         if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
             least_bytes = size.request_bytes(saga, intent.step, measure=True)
             if least_bytes > limit_bytes:
                 raise BindingError(f"it has at least {least_bytes} bytes, the limit is {limit_bytes}")
-        request = definition.bind(saga, intent.step, intent.direction)
+        request = definition.bind(saga, intent.step, intent.direction, is_large=least_bytes > LARGE_MESSAGE_BYTES)
         if len(request) > limit_bytes:
             raise BindingError(f"it has {len(request)} bytes, the limit is {limit_bytes}")
         return request

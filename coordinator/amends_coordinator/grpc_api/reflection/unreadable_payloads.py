@@ -48,9 +48,17 @@ def show_as_bytes(saga: saga_pb2.Saga, definition: CompiledDefinition) -> saga_p
     reports = (letter for letter in saga.dead_letters if letter.HasField("compensation_request"))
     payloads += ((letter.compensation_request, definition.schema_of(letter.step)) for letter in reports)
     for payload, schema in payloads:
-        if payload.type_url and not _can_be_shown(payload, schema):
-            payload.Pack(BytesValue(value=payload.value), type_url_prefix=f"{payload.type_url}/")
+        if payload.type_url and (wrapped := wrap_unconvertible(payload, payload.value, schema)) is not None:
+            payload.value = wrapped
     return saga
+
+
+def wrap_unconvertible(payload: AnyMessage, value: bytes, schema: Schema) -> bytes | None:
+    """Return None if a value converts. Otherwise change the payload's type URL, and return the value for that type."""
+    if _can_be_shown(payload.type_url, value, schema):
+        return None
+    payload.type_url += f"/{BytesValue.DESCRIPTOR.full_name}"
+    return BytesValue(value=value).SerializeToString()
 
 
 class _Reader(NamedTuple):
@@ -74,10 +82,10 @@ def _reader(type_name: str, schema: Schema) -> _Reader:
     return found
 
 
-def _can_be_shown(payload: AnyMessage, schema: Schema) -> bool:
+def _can_be_shown(type_url: str, value: bytes, schema: Schema) -> bool:
     try:
-        reader = _reader(payload.type_url.rpartition("/")[2], schema)
-        message = reader.parse(payload.value)
+        reader = _reader(type_url.rpartition("/")[2], schema)
+        message = reader.parse(value)
     except (DecodeError, DescriptorError):
         return False
     return not reader.needs_check or _fits_json(message, schema)

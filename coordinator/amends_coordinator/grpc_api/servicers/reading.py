@@ -7,16 +7,15 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
-from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import RUNNING
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
-from amends_coordinator.grpc_api.mapping import intent_message, write_summary, write_with_dead_letters
-from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.response_budget import ResponseBudget
+from amends_coordinator.grpc_api.mapping import shown_payload, write_with_dead_letters
+from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, MessageBudget
 from amends_coordinator.grpc_api.response_size import (
+    BATCH_BYTES,
     DEFAULT_LIMIT_BYTES,
     WHOLE_BYTES,
     client_limit_bytes,
@@ -29,6 +28,7 @@ from amends_coordinator.ports.engine import UnknownSagaError
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
+    from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.message import Message
 
     from amends_coordinator.core.model.ids import SagaId
@@ -40,6 +40,11 @@ if TYPE_CHECKING:
 
 SHARED_BYTES = 16 << 10
 """The watchers of a saga share any larger message."""
+
+OUTLINE_BYTES = CAPACITY_BYTES
+"""A client that allows it gets only the outline of a larger saga."""
+
+MAX_FURTHER_NAMES = 1_000
 
 
 class SagaReader:
@@ -61,7 +66,7 @@ class SagaReader:
         self._ledger_name = ledger_name
         self._saga_limit_bytes = saga_limit_bytes
         self._unstated_limit_bytes = unstated_limit_bytes
-        self._budget = ResponseBudget()
+        self._budget = MessageBudget()
         self._watched: LRUCache[tuple[object, ...], bytes] = LRUCache(DEFAULT_LIMIT_BYTES, getsizeof=len)
 
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
@@ -69,24 +74,35 @@ class SagaReader:
         stored = _found(saga_id, await self._ledger.load_outline(saga_id))
         definition = await self._definitions.of(stored)
         turn = await self._budget.reserve(_whole_bytes(stored))
-        data = self._encode(await self._whole(stored), definition, self._limit_bytes(context))
+        _, data = await self._encode(stored, definition, self._limit_bytes(context), request.allow_outline)
         turn.start_sending()
         return data
 
-    async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, _: Context) -> pb.GetSagaPayloadResponse:
-        saga_id = _saga_id(request.saga_id)
-        turn = await self._budget.reserve(DEFAULT_LIMIT_BYTES)
-        step = request.name.partition("/")[0] if "/" in request.name else ""
-        stored = _found(saga_id, await self._ledger.load_step(saga_id, StepName(step)))
-        definition, saga = await self._definitions.of(stored), saga_pb2.Saga()
-        if not step:
-            write_summary(saga, stored, definition)
-        for intent in stored.saga.intents:
-            if request.name.startswith(f"{intent.step}/{intent.direction.lower()}/"):
-                saga.intents.append(intent_message(stored, intent, definition, self._ledger_name))
-        show_as_bytes(saga, definition)
+    async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> bytes:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        if len(request.further_names) > MAX_FURTHER_NAMES:
+            checks.fault("further_names", f"takes at most {MAX_FURTHER_NAMES} names, got {len(request.further_names)}")
+        checks.raise_if_any()
+        names = [request.name, *request.further_names] if "/" in request.name else []
+        steps = list(dict.fromkeys(map(_step_of, names)))
+        turn = await self._budget.reserve(BATCH_BYTES)
+        stored = _found(saga_id, await self._ledger.load_steps(saga_id, steps, limit_bytes=BATCH_BYTES))
+        omitted = {step for step, _ in stored.omitted_intents}
+        first_bytes = sum(size for (step, _), size in stored.omitted_intents.items() if step == steps[0])
+        if (size_bytes := first_bytes + len(stored.saga.output or b"")) > (0 if steps else BATCH_BYTES):
+            turn.end()
+            turn = await self._budget.reserve(size_bytes)
+        if first_bytes:
+            stored = _found(saga_id, await self._ledger.load_steps(saga_id, steps[:1]))
+        definition = await self._definitions.of(stored)
+
+        def find(name: str) -> tuple[AnyMessage, bytes] | None:
+            is_loaded = name == request.name or ("/" in name and _step_of(name) not in omitted)
+            return shown_payload(stored, definition, name) if is_loaded else None
+
         turn.start_sending()
-        return payload_response(saga, request)
+        return payload_response(request, find, limit_bytes=client_limit_bytes(context, lambda: DEFAULT_LIMIT_BYTES))
 
     async def WaitSaga(self, request: pb.WaitSagaRequest, _: Context) -> pb.WaitSagaResponse:
         checks = Checks()
@@ -110,11 +126,13 @@ class SagaReader:
         async with aclosing(self._runner.watch(saga_id, known_version=sent_version)) as changes:
             try:
                 async for stored in changes:
-                    if definition is None or stored.version > sent_version:  # `_whole` may have been ahead
+                    if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
                         # Loaded once: it never changes, and a ledger outage must not end the stream.
                         definition = definition or await self._definitions.of(stored)
                         turn = await self._budget.reserve(_whole_bytes(stored))
-                        sent_version, data = await self._watch_message(stored, definition, limit_bytes)
+                        sent_version, data = await self._watch_message(
+                            stored, definition, limit_bytes, request.allow_outline
+                        )
                         turn.start_sending()
                         yield data
                         turn.end()
@@ -138,26 +156,33 @@ class SagaReader:
         )
 
     async def _watch_message(
-        self, stored: StoredSaga, definition: CompiledDefinition, limit_bytes: int
+        self, stored: StoredSaga, definition: CompiledDefinition, limit_bytes: int, allows_outline: bool, /
     ) -> tuple[int, bytes]:
         def key() -> tuple[object, ...]:
             row = stored.saga.id, stored.version, stored.saga.updated_time, stored.owner, stored.paused_time
-            return *row, stored.purged is None, current_caller.get().masked, limit_bytes
+            return *row, stored.purged is None, current_caller.get().masked, limit_bytes, allows_outline
 
         if (data := self._watched.get(key())) is None:
-            stored = await self._whole(stored)
-            data = self._encode(stored, definition, limit_bytes)
+            stored, data = await self._encode(stored, definition, limit_bytes, allows_outline)
             if SHARED_BYTES < len(data) <= self._watched.maxsize:
                 self._watched[key()] = data
         return stored.version, data
 
-    async def _whole(self, stored: StoredSaga) -> StoredSaga:
-        """Return the saga with all its payloads, in this version or a later one."""
-        return _found(stored.saga.id, await self._ledger.load(stored.saga.id)) if stored.omitted_bytes else stored
-
-    def _encode(self, stored: StoredSaga, definition: CompiledDefinition, limit_bytes: int) -> bytes:
+    async def _encode(
+        self, stored: StoredSaga, definition: CompiledDefinition, limit_bytes: int, allows_outline: bool, /
+    ) -> tuple[StoredSaga, bytes]:
+        """Return this or a later version of a saga with its response, loading the payloads that the response needs."""
+        is_outline = allows_outline and _whole_bytes(stored) > OUTLINE_BYTES
+        needs_reports = any(letter.report == b"" for letter in stored.saga.dead_letters) if is_outline else False
+        if stored.omitted_bytes and (needs_reports or not is_outline):
+            stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
         encoder = SagaEncoder(stored, definition.for_saga(stored.saga), ledger_name=self._ledger_name)
-        return encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
+        if not is_outline:
+            return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
+        if len(data := encoder.outline()) <= limit_bytes:
+            return stored, data
+        del data
+        return await self._encode(stored, definition, limit_bytes, False)
 
     def _limit_bytes(self, context: Context) -> int:
         return client_limit_bytes(context, self._unstated_limit_bytes)
@@ -168,6 +193,10 @@ def _saga_id(text: str) -> SagaId:
     saga_id = checks.saga_id("saga_id", text)
     checks.raise_if_any()
     return saga_id
+
+
+def _step_of(payload_name: str) -> StepName:
+    return StepName(payload_name.partition("/")[0])
 
 
 def _found(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:

@@ -142,7 +142,7 @@ class SagaService:
         actor = command_actor(checks, request, context, reason_required=False)
         checks.size("payload", len(request.payload.value), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
-        stored = await self._ledger.load_step(saga_id, StepName(request.step))
+        stored = await self._ledger.load_steps(saga_id, [StepName(request.step)])
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -123,7 +124,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
         return await self.load(saga_id)
 
-    async def load_step(self, saga_id: SagaId, step: StepName) -> StoredSaga | None:
+    async def load_steps(
+        self, saga_id: SagaId, steps: Sequence[StepName], *, limit_bytes: int = sys.maxsize
+    ) -> StoredSaga | None:
         return await self.load(saga_id)
 
     async def claim(

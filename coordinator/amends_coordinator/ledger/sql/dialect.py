@@ -48,6 +48,7 @@ class BatchRows(NamedTuple):
     labels: Sequence[Row]
     participants: Sequence[Row]
     steps: Sequence[Row]
+    has_large_payloads: bool = False
 
 
 class Server(NamedTuple):

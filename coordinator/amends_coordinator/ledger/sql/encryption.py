@@ -69,9 +69,11 @@ class Keyring:
             if value := row.get(column):
                 nonce, data = os.urandom(NONCE_BYTES), value.encode() if isinstance(value, str) else value
                 ciphertext = self._ciphers[self.active].encrypt(nonce, data, _location(table, column, row).encode())
-                body = b"%s:%s%s" % (self.active.encode(), nonce, ciphertext)
+                head = b"%s:%s" % (self.active.encode(), nonce)
                 encrypted[column] = (
-                    TEXT_MAGIC + base64.b64encode(body).decode() if isinstance(value, str) else MAGIC + body
+                    TEXT_MAGIC + base64.b64encode(head + ciphertext).decode()
+                    if isinstance(value, str)
+                    else MAGIC + head + ciphertext
                 )
         return encrypted
 
@@ -103,16 +105,16 @@ def keyring_of(connection: Connection) -> Keyring:
     return keyring
 
 
-def split_value(value: object) -> tuple[str, bytes]:
-    """Return a stored value's key id, and its nonce with the ciphertext."""
+def split_value(value: object) -> tuple[str, bytes | memoryview]:
+    """Return a stored value's key id, and its nonce with the ciphertext. A payload is not copied."""
     if isinstance(value, bytes) and value.startswith(MAGIC):
-        body = value[len(MAGIC) :]
+        body, start = value, len(MAGIC)
     elif isinstance(value, str) and value.startswith(TEXT_MAGIC):
-        body = base64.b64decode(value[len(TEXT_MAGIC) :])
+        body, start = base64.b64decode(value[len(TEXT_MAGIC) :]), 0
     else:
         return NO_KEY, b""
-    key_id, _, data = body.partition(b":")
-    return key_id.decode(), data
+    end = colon if (colon := body.find(b":")) >= 0 else len(body)
+    return body[start:end].decode(), memoryview(body)[end + 1 :]
 
 
 def _location(table: Table, column: str, row: Mapping[Any, Any]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from contextlib import suppress
 from functools import partial
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
 
-from amends_coordinator.core.model.ids import Instant, StepName
+from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.claims import ClaimSelector, resuming_write
@@ -19,7 +20,7 @@ from amends_coordinator.ledger.sql import handover, holds, membership, migrate, 
 from amends_coordinator.ledger.sql.key_rotation import register_key
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
-from amends_coordinator.ledger.sql.read.payloads import LiveSagas
+from amends_coordinator.ledger.sql.read.payloads import INLINE_BYTES, LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.recent_sagas import RecentSagas
@@ -249,6 +250,8 @@ class SqlLedger:
     async def start(self, new: NewSaga) -> Started:
         verdict = await self._opened().writer.decide(new)
         if isinstance(verdict, Applied) and verdict.by_this:
+            if len(new.saga.input) > INLINE_BYTES:
+                self._live.add(new.saga)
             return Started(started=True, stored=StoredSaga(saga=new.saga, version=verdict.version, owner=new.owner))
         return Started(started=isinstance(verdict, Applied), stored=await self._reload(new.saga.id))
 
@@ -268,16 +271,18 @@ class SqlLedger:
         return stored
 
     async def _load_recent(self, saga_id: SagaId) -> StoredSaga | None:
-        head = await self.load_step(saga_id, StepName("")) if saga_id in self._recent else None
+        head = await self.load_steps(saga_id, ()) if saga_id in self._recent else None
         return None if head is None else self._recent.complete(head)
 
     async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
         return await self._load_recent(saga_id) or _readable(await self._load([saga_id], outline=True), saga_id)
 
-    async def load_step(self, saga_id: SagaId, step: StepName) -> StoredSaga | None:
+    async def load_steps(
+        self, saga_id: SagaId, steps: Sequence[StepName], *, limit_bytes: int = sys.maxsize
+    ) -> StoredSaga | None:
         access = self._opened()
-        found = await access.pool.run(lambda connection: reads.load_step(connection, saga_id, step, access.plans))
-        return _readable(found, saga_id)
+        load = partial(reads.load_steps, plans=access.plans, live=self._live, limit_bytes=limit_bytes)
+        return _readable(await access.pool.run(lambda connection: load(connection, saga_id, steps)), saga_id)
 
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
@@ -333,9 +338,8 @@ class SqlLedger:
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         access = self._opened()
-        return await access.pool.run(
-            lambda connection: reads.list_sagas(connection, access.plans, wanted, limit=limit, before=before)
-        )
+        page = partial(reads.list_sagas, live=self._live, limit=limit, before=before)
+        return await access.pool.run(lambda connection: page(connection, access.plans, wanted))
 
     async def write_counts(self, ids: Sequence[SagaId]) -> dict[SagaId, int]:
         return await self._opened().pool.run(lambda connection: reads.write_counts(connection, ids))

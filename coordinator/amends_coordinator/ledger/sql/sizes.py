@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-from functools import cache, reduce
-from operator import add
+from functools import cache
 from typing import TYPE_CHECKING
 
 from sqlalchemy import bindparam, exists, func, insert, select
 
 from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql.read.payloads import size_of
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, ROW_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sqlalchemy import ColumnElement, Connection, Select, Table
+    from sqlalchemy import Connection, Select
 
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 CHUNK = 200
-
-_PAYLOADS = {
-    schema.intent: ("request", "response"),
-    schema.saga_step: ("request", "compensation_request", "lookup_request"),
-    schema.dead_letter: ("report",),
-}
 
 IS_MARKED_LARGE = exists().where(schema.large_saga.c.saga_id == schema.saga.c.id)
 
@@ -73,15 +67,9 @@ def _measure(connection: Connection, ids: Sequence[SagaId], *, exact: bool) -> d
 @cache
 def _sizes(*, exact: bool) -> Select[str, int]:
     saga = schema.saga
-    size = _lengths(saga, ("input",))
-    for table, names in _PAYLOADS.items():
-        rows = select((_lengths(table, names) + ROW_BYTES).label("size")).where(table.c.saga_id == saga.c.id)
+    size = size_of(saga)
+    for table in (schema.intent, schema.saga_step, schema.dead_letter):
+        rows = select((size_of(table) + ROW_BYTES).label("size")).where(table.c.saga_id == saga.c.id)
         counted = rows.limit(None if exact else LARGE_BYTES // ROW_BYTES + 1).correlate(saga).subquery()
         size += select(func.coalesce(func.sum(counted.c.size), 0)).scalar_subquery()
     return select(saga.c.id, size).where(saga.c.id.in_(bindparam("ids", expanding=True)))
-
-
-def _lengths(table: Table, names: Sequence[str]) -> ColumnElement[int]:
-    """Neither database reads a value to find its length."""
-    lengths: list[ColumnElement[int]] = [func.coalesce(func.length(table.c[name]), 0) for name in names]
-    return reduce(add, lengths)

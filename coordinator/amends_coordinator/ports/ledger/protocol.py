@@ -167,10 +167,14 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         """
         ...
 
-    async def load_step(self, saga_id: SagaId, step: StepName) -> StoredSaga | None:
-        """Return at least a saga's row and one step's intents, or for the step "" its input and output.
+    async def load_steps(
+        self, saga_id: SagaId, steps: Sequence[StepName], *, limit_bytes: int = ...
+    ) -> StoredSaga | None:
+        """Return at least a saga's row and the intents of some steps, or without steps its input and output.
 
-        Everything else may be missing or empty, so never decide on the result.
+        The intents of the leading steps are whole if they total at most `limit_bytes`, which has no limit by default.
+        `StoredSaga.omitted_intents` lists the others. Everything else may be missing or empty, so never decide on the
+        result.
         """
         ...
 

@@ -12,7 +12,7 @@ from msgspec import Struct
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
-from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, SagaState
 from amends_coordinator.ports.ledger.waiting import WaitReason
 
 if TYPE_CHECKING:
@@ -87,7 +87,8 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     `purged` is set once retention has removed its payloads, labels and intents. See `Write` for `waits_for`.
     `crash_count` is the number of consecutive owners that crashed before the saga made progress.
     `paused_time` is when its timers stopped, if it is paused after a restore (see `HoldStore.place_hold`).
-    `omitted_bytes` is the size of the payloads that `Ledger.load_outline` left empty.
+    `omitted_bytes` is the size of the payloads that `Ledger.load_outline` left empty. `omitted_intents` has that size
+    for each intent that lacks its payloads.
     """
 
     saga: Saga
@@ -98,6 +99,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     crash_count: int = 0
     paused_time: Instant | None = None
     omitted_bytes: int = 0
+    omitted_intents: Mapping[tuple[StepName, Direction], int] = MappingProxyType({})
 
 
 class NewSaga(Struct, frozen=True, kw_only=True):

@@ -65,6 +65,7 @@ SLOW_HOST_GRACE_S = 1.0
 """How long a new connection waits for the rest of a host list, once one host has answered as a primary."""
 
 _WRITE_MODE = "READ COMMITTED READ WRITE"
+_BEGIN_WRITE = pipeline.Statement(f"BEGIN ISOLATION LEVEL {_WRITE_MODE}")
 _GENERIC_PLANS = ", set_config('plan_cache_mode', 'force_generic_plan', true)"
 
 _CONFLICTS = frozenset({"40001", "40P01"})  # serialization failure, deadlock
@@ -184,16 +185,15 @@ class PostgresqlDialect:
 
     def begin_batch(self, connection: Connection, node: str, rows: Callable[[], BatchRows]) -> Sequence[str]:
         """Send BEGIN, the settings and the batch together. The caller's separate statements diagnose any error."""
-        if "backend_pid" in connection.info and (parts := _encode_parts(rows())):
+        if "backend_pid" not in connection.info:  # The separate statements would copy large payloads many times.
+            self.begin_write(connection)
+            self.roll_back(connection)
+        if (batch := batch_statement(node, rows())) is not None:
             driver: Any = connection.connection.driver_connection
-            statements: list[tuple[str, Sequence[bytes]]] = [
-                (f"BEGIN ISOLATION LEVEL {_WRITE_MODE}", ()),
-                (self._set_local + _GENERIC_PLANS, ()),
-                (batch_statement(tuple(parts)), (node.encode(), *parts.values())),
-            ]
+            statements = [_BEGIN_WRITE, pipeline.Statement(self._set_local + _GENERIC_PLANS), batch]
             if time.monotonic() >= self._replan_s:
                 self._replan_s = time.monotonic() + REPLAN_INTERVAL_S
-                statements.insert(1, ("DISCARD PLANS", ()))
+                statements.insert(1, pipeline.Statement("DISCARD PLANS"))
             connection.begin()  # Begins SQLAlchemy's transaction state and sends nothing.
             try:
                 results = pipeline.execute(driver.pgconn, statements, connection.info.get("prepared"))
@@ -407,14 +407,6 @@ def _require_primary(connection: Connection) -> None:
 def _disconnect(connection: Connection, error: psycopg.Error) -> DBAPIError:
     connection.invalidate()
     return OperationalError("BEGIN", None, error, connection_invalidated=True)
-
-
-def _encode_parts(rows: BatchRows) -> dict[str, bytes]:
-    """Return the non-empty parts as JSON, or nothing if a value has no JSON form."""
-    try:
-        return {name: msgspec.json.encode(part) for name, part in zip(rows._fields, rows, strict=True) if part}
-    except (TypeError, ValueError, OverflowError):
-        return {}
 
 
 def _sqlstate(error: DBAPIError) -> str | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import select
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from psycopg import OperationalError, errors
 from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
@@ -22,14 +22,20 @@ CANCEL_TIMEOUT_S = 2.0
 """How long to wait for a cancellation to be sent, and again for it to take effect."""
 
 
-def execute(
-    connection: PGconn, statements: Sequence[tuple[str, Sequence[bytes]]], prepared: dict[str, bytes] | None
-) -> list[PGresult]:
-    """Run statements with text parameters in pipeline mode. After an error, the server skips the rest.
+class Statement(NamedTuple):
+    """A statement with its parameters, which are text unless `formats` has each one's libpq format."""
+
+    text: str
+    parameters: Sequence[bytes] = ()
+    formats: Sequence[int] | None = None
+
+
+def execute(connection: PGconn, statements: Sequence[Statement], prepared: dict[str, bytes] | None) -> list[PGresult]:
+    """Run statements in pipeline mode. After an error, the server skips the rest.
 
     Args:
         connection: An idle connection.
-        statements: Each statement with its parameters.
+        statements: The statements, in order.
         prepared: The names of the connection's prepared statements, which this call extends. None prepares nothing.
 
     Returns:
@@ -39,14 +45,14 @@ def execute(
         OperationalError: The connection failed and must be closed.
     """
     connection.enter_pipeline_mode()
-    for statement, parameters in statements:
+    for statement, parameters, formats in statements:
         if prepared is None:
-            connection.send_query_params(statement.encode(), parameters)
+            connection.send_query_params(statement.encode(), parameters, param_formats=formats)
             continue
         if statement not in prepared:
             prepared[statement] = b"amends_%d" % len(prepared)
             connection.send_prepare(prepared[statement], statement.encode())
-        connection.send_query_prepared(prepared[statement], parameters)
+        connection.send_query_prepared(prepared[statement], parameters, param_formats=formats)
     connection.pipeline_sync()
     while connection.flush():
         _wait(connection, select.POLLIN | select.POLLOUT)

@@ -7,14 +7,17 @@ instead of read: a command, a reader and the driver of one saga then have one co
 
 from __future__ import annotations
 
+import io
 import threading
 from functools import reduce
+from itertools import accumulate
 from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from sqlalchemy import LargeBinary, case, func, literal, or_, select
 
+from amends_coordinator.core.model.states import Direction
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.encryption import keyring_of
 
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import ColumnElement, Connection, RowMapping, Table
 
+    from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Intent, Saga
 
 INLINE_BYTES = 4_096
@@ -30,10 +34,13 @@ INLINE_BYTES = 4_096
 
 BATCH_BYTES = 2 << 20
 
+SLICE_BYTES = 4 << 20
+"""A larger payload is read alone, and from PostgreSQL in slices. A larger output is also read apart from its row."""
+
 SMALL_SAGA_BYTES = 128 << 10
 """Payloads that total at most this are always loaded, and are not worth sharing."""
 
-_SIZE = "payload_bytes"
+_SIZE, _LARGE_OUTPUT = "payload_bytes", "has_large_output"
 _COLUMNS = {
     schema.saga.name: ("input", "output"),
     schema.intent.name: ("request", "response"),
@@ -58,6 +65,21 @@ def outline_columns(table: Table) -> list[ColumnElement[Any]]:
     return [*columns, size.label(_SIZE)]
 
 
+def saga_columns() -> list[ColumnElement[Any]]:
+    """Return the columns of `saga`, with a large output empty. `LiveSagas.with_output` adds it."""
+    output = schema.saga.c.output
+    is_large = func.length(output) > SLICE_BYTES
+    return [
+        *(column for column in schema.saga.columns if column is not output),
+        case((is_large, literal(b"", LargeBinary())), else_=output).label(output.name),
+        is_large.label(_LARGE_OUTPUT),
+    ]
+
+
+def has_large_output(row: RowMapping) -> bool:
+    return bool(row.get(_LARGE_OUTPUT))
+
+
 class LiveSagas:
     """The durable versions of large sagas that something in this process still holds. Thread-safe."""
 
@@ -65,26 +87,34 @@ class LiveSagas:
         self.loading = threading.Lock()
         """Held while a large saga is loaded, so that a concurrent load can share its payloads."""
         self._sagas: WeakValueDictionary[int, Saga] = WeakValueDictionary()
+        self._with_outputs: WeakValueDictionary[int, Saga] = WeakValueDictionary()
         self._lock = threading.Lock()
 
-    def add(self, saga: Saga) -> None:
-        """Offer a version for sharing. It must be durable and whole."""
+    def add(self, saga: Saga, *, is_whole: bool = True) -> None:
+        """Offer a durable version for sharing. One that is not whole shares only its output."""
         if saga.payload_bytes > SMALL_SAGA_BYTES:
             with self._lock:
-                self._sagas[id(saga)] = saga
+                if is_whole:
+                    self._sagas[id(saga)] = saga
+                if saga.output:
+                    self._with_outputs[id(saga)] = saga
 
     def newest(self, saga_id: str) -> Saga | None:
         with self._lock:
             versions = [saga for saga in self._sagas.values() if saga.id == saga_id]
         return max(versions, key=lambda saga: saga.updated_time, default=None)
 
-    def with_output(self, row: RowMapping) -> RowMapping:
-        """Return a saga's row, with the output of a live version if that is equal."""
-        live = (
-            self.newest(row["id"]) if isinstance(row["output"], bytes) and len(row["output"]) > INLINE_BYTES else None
-        )
-        is_equal = live is not None and live.output == row["output"]
-        return cast("RowMapping", {**row, "output": live.output}) if live and is_equal else row
+    def with_output(self, connection: Connection, row: RowMapping) -> RowMapping:
+        """Return a row of `saga_columns` with its output, which is that of a live version if possible."""
+        if not has_large_output(row) and not (isinstance(row["output"], bytes) and len(row["output"]) > INLINE_BYTES):
+            return row
+        with self._lock:
+            versions = [saga for saga in self._with_outputs.values() if saga.id == row["id"]]
+        # An output is written once, but a saga from a restored backup may end again.
+        output = next((saga.output for saga in versions if saga.ended_time == row["ended_time"]), None)
+        if output is None and has_large_output(row):
+            output = _large_value(connection, schema.saga, "output", row)
+        return row if output is None else cast("RowMapping", {**row, "output": output})
 
 
 class ChildRows(NamedTuple):
@@ -98,30 +128,49 @@ class ChildRows(NamedTuple):
     def omitted_bytes(self) -> int:
         return sum(size for rows in self for row in rows if (size := row[_SIZE]) > INLINE_BYTES)
 
+    @property
+    def omitted_intents(self) -> dict[tuple[StepName, Direction], int]:
+        omitted = (row for row in self.intents if row[_SIZE] > INLINE_BYTES)
+        return {(row["step"], Direction(row["direction"])): row[_SIZE] for row in omitted}
+
+    def with_leading_steps(
+        self, connection: Connection, live: Saga | None, steps: Sequence[str], limit_bytes: int
+    ) -> ChildRows:
+        """Return the rows with the intents of as many of `steps` whole as total at most `limit_bytes`."""
+        sizes = dict.fromkeys(steps, 0)
+        for row in self.intents:
+            sizes[row["step"]] += row[_SIZE]
+        chosen = {step for step, total in zip(sizes, accumulate(sizes.values()), strict=True) if total <= limit_bytes}
+        shared = _shared([row for row in self.intents if row["step"] in chosen], live)
+        whole = _completed(connection, schema.intent, shared, {})
+        return self._replace(intents=[*whole, *(row for row in self.intents if row["step"] not in chosen)])
+
     def with_payloads(self, connection: Connection, live: Saga | None) -> ChildRows:
         """Return the whole rows. Raises `DecryptionError`."""
         if not self.omitted_bytes:
             return self
-        held = {} if live is None else {_intent_version(intent): intent for intent in live.intents}
-        intents = _completed(connection, schema.intent, [_shared(row, held) for row in self.intents], {})
+        intents = _completed(connection, schema.intent, _shared(self.intents, live), {})
         # A client's step holds the same request as its intent.
         requests = {row["request"]: row["request"] for row in intents} if self.steps else {}
         steps = _completed(connection, schema.saga_step, self.steps, requests)
         return ChildRows(intents, steps, _completed(connection, schema.dead_letter, self.letters, {}))
 
 
-def _intent_version(intent: Intent) -> tuple[object, ...]:
-    """Identifies one write of an intent, and so its payloads."""
-    return *intent.key, intent.state, intent.attempt, intent.updated_time, intent.response is None
+def _shared(rows: Sequence[RowMapping], live: Saga | None) -> Sequence[RowMapping]:
+    """Take each intent's payloads from a live saga, if that has the same write of the intent."""
+    if live is None:
+        return rows
+    held: dict[tuple[object, ...], Intent] = {
+        (*each.key, each.state, each.attempt, each.updated_time, each.response is None): each for each in live.intents
+    }
 
+    def shared(row: RowMapping) -> RowMapping:
+        key = row["step"], row["direction"], row["state"], row["attempt"], row["updated_time"], row["response"] is None
+        if row[_SIZE] <= INLINE_BYTES or (intent := held.get(key)) is None:
+            return row
+        return cast("RowMapping", {**row, "request": intent.request, "response": intent.response, _SIZE: 0})
 
-def _shared(row: RowMapping, held: Mapping[tuple[object, ...], Intent]) -> RowMapping:
-    if row[_SIZE] <= INLINE_BYTES:
-        return row
-    version = row["step"], row["direction"], row["state"], row["attempt"], row["updated_time"], row["response"] is None
-    if (intent := held.get(version)) is None:
-        return row
-    return cast("RowMapping", {**row, "request": intent.request, "response": intent.response, _SIZE: 0})
+    return [shared(row) for row in rows]
 
 
 def _completed(
@@ -130,15 +179,38 @@ def _completed(
     """Fetch the payloads that rows lack. A payload that is in `equal` is replaced by that object."""
     keys, names = [column.name for column in table.primary_key], _COLUMNS[table.name]
     by_key = {tuple(row[key] for key in keys): row for row in rows}
-    for batch in _batches([row for row in rows if row[_SIZE] > INLINE_BYTES]):
+    for fetched in _fetch(connection, table, [row for row in rows if row[_SIZE] > INLINE_BYTES]):
+        plain, row_key = keyring_of(connection).decrypt_row(table, fetched), tuple(fetched[key] for key in keys)
+        values = {name: equal.get(plain[name], plain[name]) if equal else plain[name] for name in names}
+        by_key[row_key] = cast("RowMapping", {**by_key[row_key], **values, _SIZE: 0})
+    return list(by_key.values())
+
+
+def _fetch(connection: Connection, table: Table, rows: Sequence[RowMapping]) -> Iterator[RowMapping]:
+    """Yield the primary key and the stored payloads of each row."""
+    keys, names = [column.name for column in table.primary_key], _COLUMNS[table.name]
+    for row in (row for row in rows if row[_SIZE] > SLICE_BYTES):
+        values = {name: _large_value(connection, table, name, row) for name in names}
+        yield cast("RowMapping", {key: row[key] for key in keys} | values)
+    for batch in _batches([row for row in rows if row[_SIZE] <= SLICE_BYTES]):
         statement = select(*(table.c[name] for name in (*keys, *names))).where(
             table.c.saga_id == batch[0]["saga_id"], table.c.position.in_([row["position"] for row in batch])
         )
-        for fetched in connection.execute(statement).mappings():
-            plain, row_key = keyring_of(connection).decrypt_row(table, fetched), tuple(fetched[key] for key in keys)
-            values = {name: equal.get(plain[name], plain[name]) if equal else plain[name] for name in names}
-            by_key[row_key] = cast("RowMapping", {**by_key[row_key], **values, _SIZE: 0})
-    return list(by_key.values())
+        yield from connection.execute(statement).mappings()
+
+
+def _large_value(connection: Connection, table: Table, name: str, row: RowMapping) -> bytes | None:
+    """Read one payload. PostgreSQL's driver would hold five times its size. SQLite would read all of it per slice."""
+    is_row = [column == row[column.name] for column in table.primary_key]
+    if connection.dialect.name == "sqlite":
+        return connection.scalar(select(table.c[name]).where(*is_row))
+    buffer = io.BytesIO()
+    while True:
+        piece = func.substr(table.c[name], buffer.tell() + 1, SLICE_BYTES, type_=LargeBinary())
+        if (data := connection.scalar(select(piece).where(*is_row))) is None:
+            return None
+        if buffer.write(data) < SLICE_BYTES:
+            return buffer.getvalue()
 
 
 def _batches(rows: Sequence[RowMapping]) -> Iterator[Sequence[RowMapping]]:

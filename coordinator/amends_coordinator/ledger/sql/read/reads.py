@@ -24,7 +24,15 @@ from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.membership import IS_UNOWNED
 from amends_coordinator.ledger.sql.read import listing
-from amends_coordinator.ledger.sql.read.payloads import SMALL_SAGA_BYTES, ChildRows, LiveSagas, outline_columns, size_of
+from amends_coordinator.ledger.sql.read.payloads import (
+    SMALL_SAGA_BYTES,
+    ChildRows,
+    LiveSagas,
+    has_large_output,
+    outline_columns,
+    saga_columns,
+    size_of,
+)
 from amends_coordinator.ports.ledger import (
     DefinitionPage,
     InstanceRow,
@@ -65,6 +73,9 @@ PAGE_BYTES = 1 << 20
 """A page of sagas ends early at this size."""
 LETTER_BYTES = 1_024
 
+DEFAULT_CACHE_KIB, LIST_CACHE_KIB = 2_000, 16_384
+"""The page cache of a SQLite reader. Lists scan large indexes repeatedly, but payloads would only fill the cache."""
+
 _log: Any = structlog.get_logger(__name__)
 
 UNFINISHED_STATES = tuple(state for state in SagaState if not state.ended)
@@ -99,32 +110,55 @@ def _load_chunk(
         is_large = children.omitted_bytes > SMALL_SAGA_BYTES
         if row["format"] > FORMAT:
             found[saga_id] = of_later_format(saga_id, row["format"])
-        elif is_large and outline:
-            found[saga_id] = decoded(live.with_output(row), children=children)
-        else:
-            with live.loading if is_large else nullcontext():
-                whole = children.with_payloads(connection, live.newest(saga_id) if is_large else None)
-                stored = found[saga_id] = decoded(live.with_output(row), children=whole)
-                if isinstance(stored, StoredSaga):
-                    live.add(stored.saga)
+            continue
+        if is_large:
+            _set_page_cache(connection, DEFAULT_CACHE_KIB)
+        is_whole = not (is_large and outline)
+        with live.loading if (is_large and is_whole) or has_large_output(row) else nullcontext():
+            if is_whole:
+                children = children.with_payloads(connection, live.newest(saga_id) if is_large else None)
+            stored = found[saga_id] = decoded(live.with_output(connection, row), children=children)
+            if isinstance(stored, StoredSaga):
+                live.add(stored.saga, is_whole=is_whole)
     return found
 
 
-def load_step(connection: Connection, saga_id: SagaId, step: StepName, plans: PlanCache) -> LoadResults:
-    """See `Ledger.load_step`."""
+def load_steps(
+    connection: Connection,
+    saga_id: SagaId,
+    steps: Sequence[StepName],
+    plans: PlanCache,
+    *,
+    live: LiveSagas,
+    limit_bytes: int,
+) -> LoadResults:
+    """See `Ledger.load_steps`."""
 
     def read(_: Sequence[SagaId]) -> LoadResults:
-        chunk = {"ids": [saga_id]}
-        row = connection.execute(_SAGA_OUTLINES if step else _SAGAS, chunk).mappings().first()
+        chunk, names = {"ids": [saga_id]}, [clean(step) for step in steps]
+        row = connection.execute(_SAGA_OUTLINES if steps else _SAGAS, chunk).mappings().first()
         if row is None:
             return {}
-        intents = connection.execute(_INTENTS.where(schema.intent.c.step == clean(step)), chunk).mappings().all()
-        added = connection.execute(_STEPS.where(schema.saga_step.c.step == clean(step)), chunk).mappings()
-        alone = [cast("RowMapping", {**each, "settled": ""}) for each in added]  # it depends on no step that is loaded
-        children = ChildRows(intents, alone, ()).with_payloads(connection, None)
+        if not steps:
+            return {saga_id: _summary(connection, row, plans, live)}
+        intents = connection.execute(_INTENTS.where(schema.intent.c.step.in_(names)), chunk).mappings().all()
+        has_client = row["client_session"] is not None
+        added = connection.execute(_STEPS.where(schema.saga_step.c.step.in_(names)), chunk) if has_client else None
+        # These depend on no step that is loaded.
+        alone = [] if added is None else [cast("RowMapping", {**each, "settled": ""}) for each in added.mappings()]
+        children = ChildRows(intents, alone, ())
+        if children.omitted_bytes > SMALL_SAGA_BYTES:
+            _set_page_cache(connection, DEFAULT_CACHE_KIB)
+        children = children.with_leading_steps(connection, live.newest(saga_id), names, limit_bytes)
         return {saga_id: _saga(connection, row, plans, (), children)}
 
     return _bisect([saga_id], read)
+
+
+def _set_page_cache(connection: Connection, size_kib: int) -> None:
+    if connection.dialect.name == "sqlite" and connection.info.get("cache_kib", DEFAULT_CACHE_KIB) != size_kib:
+        connection.exec_driver_sql(f"PRAGMA cache_size = -{size_kib}")
+        connection.info["cache_kib"] = size_kib
 
 
 def _in_chunks(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResults]) -> LoadResults:
@@ -191,7 +225,9 @@ def _saga(
         )
     except Exception as error:  # noqa: BLE001 - a manual edit can store anything
         return _damaged(saga_id, repr(error))
-    return replace(stored, omitted_bytes=children.omitted_bytes) if children.omitted_bytes else stored
+    if omitted_bytes := children.omitted_bytes:
+        return replace(stored, omitted_bytes=omitted_bytes, omitted_intents=children.omitted_intents)
+    return stored
 
 
 def _by_saga(
@@ -202,8 +238,15 @@ def _by_saga(
 
 
 def list_sagas(
-    connection: Connection, plans: PlanCache, wanted: SagaFilter, *, limit: int, before: Position | None
+    connection: Connection,
+    plans: PlanCache,
+    wanted: SagaFilter,
+    *,
+    limit: int,
+    before: Position | None,
+    live: LiveSagas | None = None,
 ) -> Page:
+    _set_page_cache(connection, LIST_CACHE_KIB)
     positions, following = skipping_corrupt_times(
         connection,
         "sagas",
@@ -213,7 +256,8 @@ def list_sagas(
         positions, following = positions[:count], positions[count - 1]
     ids = [saga_id for _, saga_id in positions]
     found: dict[SagaId, StoredSaga] = {}
-    for saga_id, stored in _in_chunks(ids, lambda part: _summaries(connection, part, plans)).items():
+    shared = live or LiveSagas()
+    for saga_id, stored in _in_chunks(ids, lambda part: _summaries(connection, part, plans, shared)).items():
         if isinstance(stored, UnreadableSagaError):
             _log.error("saga unreadable", saga_id=saga_id, error=str(stored))
         else:
@@ -230,22 +274,41 @@ def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
     """Return how many of the sagas it takes to fill a page. An input, an output and dead letters can be large."""
     sizes: dict[str, int] = {}
     for start in range(0, len(ids), CHUNK):
-        sizes.update(connection.execute(_SUMMARY_BYTES, {"ids": ids[start : start + CHUNK]}).all())
+        rows = connection.execute(_SUMMARY_BYTES, {"ids": ids[start : start + CHUNK]})
+        sizes.update((row[0], row[1]) for row in rows)
     totals = accumulate(sizes.get(saga_id, 0) for saga_id in ids)
     return next((count for count, total in enumerate(totals, start=1) if total >= PAGE_BYTES), len(ids))
 
 
-def _summaries(connection: Connection, ids: Sequence[SagaId], plans: PlanCache) -> LoadResults:
+def _summaries(connection: Connection, ids: Sequence[SagaId], plans: PlanCache, live: LiveSagas) -> LoadResults:
     """Load sagas without their intents."""
     chunk = {"ids": list(ids)}
     labels, letters = _by_saga(connection, _LABELS, chunk), _by_saga(connection, _DEAD_LETTERS, chunk)
     rows = connection.execute(_SAGAS, chunk).mappings().all()
     return {
-        SagaId(row["id"]): _saga(
-            connection, row, plans, labels.get(row["id"], ()), ChildRows((), (), letters.get(row["id"], ()))
+        SagaId(row["id"]): _summary(
+            connection, row, plans, live, labels=labels.get(row["id"], ()), letters=letters.get(row["id"], ())
         )
         for row in rows
     }
+
+
+def _summary(
+    connection: Connection,
+    row: RowMapping,
+    plans: PlanCache,
+    live: LiveSagas,
+    *,
+    labels: Sequence[RowMapping] = (),
+    letters: Sequence[RowMapping] = (),
+) -> StoredSaga | UnreadableSagaError:
+    if not has_large_output(row):
+        return _saga(connection, row, plans, labels, ChildRows((), (), letters))
+    with live.loading:
+        stored = _saga(connection, live.with_output(connection, row), plans, labels, ChildRows((), (), letters))
+        if isinstance(stored, StoredSaga):
+            live.add(stored.saga, is_whole=False)
+    return stored
 
 
 def _steps_done(connection: Connection, ids: Sequence[str]) -> dict[SagaId, frozenset[StepName]]:
@@ -381,12 +444,9 @@ def _of_sagas(table: Table, *order: str) -> Select[*tuple[Any, ...]]:
 
 
 _IS_RELEASED = case((and_(text(schema.ACTIVE), schema.PAUSED_TIME.is_(None), IS_UNOWNED), true()), else_=false())
-_SAGAS = select(schema.saga, schema.PAUSED_TIME.label("paused_time"), _IS_RELEASED.label("is_released")).where(
-    schema.saga.c.id.in_(bindparam("ids", expanding=True))
-)
-_SAGA_OUTLINES = _SAGAS.with_only_columns(
-    *outline_columns(schema.saga), *(each for each in _SAGAS.selected_columns if each.name not in schema.saga.c)
-)
+_STATUS = (schema.PAUSED_TIME.label("paused_time"), _IS_RELEASED.label("is_released"))
+_SAGAS = select(*saga_columns(), *_STATUS).where(schema.saga.c.id.in_(bindparam("ids", expanding=True)))
+_SAGA_OUTLINES = _SAGAS.with_only_columns(*outline_columns(schema.saga), *_STATUS)
 _LETTER_COUNT = select(func.count()).where(schema.dead_letter.c.saga_id == schema.saga.c.id).scalar_subquery()
 _SUMMARY_BYTES = _SAGAS.with_only_columns(schema.saga.c.id, size_of(schema.saga) + _LETTER_COUNT * LETTER_BYTES)
 _WRITE_COUNTS = select(schema.saga.c.id, schema.saga.c.version).where(

@@ -186,7 +186,6 @@ class SqliteDialect:
     def _prepare_reader(self, connection: sqlite3.Connection, record: object) -> None:
         self._prepare(connection)
         connection.execute("PRAGMA query_only = ON")
-        connection.execute("PRAGMA cache_size = -16384")  # Lists scan large indexes repeatedly.
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
         direct.register_adapters()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from sqlalchemy import false, select
@@ -68,6 +69,7 @@ class Decision:
     """The monotonic time of the next attempt."""
     alone: bool = False
     """Whether it gets its own transaction."""
+    is_large: bool = False
 
 
 class DecisionRows(NamedTuple):
@@ -109,6 +111,7 @@ class Batch:
             labels=[row for rows in encoded for row in rows.labels],
             participants=[row for rows in encoded for row in rows.participants],
             steps=[row for rows in encoded for row in rows.steps],
+            has_large_payloads=any(map(_is_large, first)),
         )
 
     def mark_written(self, ids: Sequence[str]) -> None:
@@ -121,6 +124,9 @@ class Batch:
 
     def _first_decisions(self) -> dict[str, Decision]:
         return {decision.saga_id: decision for decision in reversed(self.decisions)}
+
+
+_is_large = attrgetter("is_large")
 
 
 def encrypt_decision(rows: DecisionRows, keyring: Keyring, *, new: bool) -> DecisionRows:

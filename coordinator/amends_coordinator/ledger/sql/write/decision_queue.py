@@ -44,6 +44,8 @@ class DecisionQueue:
         self._waiting: deque[Decision] = deque()
         self._isolated: dict[SagaId, None] = {}
         """Sagas whose decisions are sent alone until one completes."""
+        self.taken_large_bytes = 0
+        """The size of the large decisions that batches have taken. The writer resets it."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -88,7 +90,10 @@ class DecisionQueue:
             fits = decision.saga_id not in open_to_starts or (is_start and open_to_starts[decision.saga_id])
             if ready and fits and len(chosen) < room:
                 chosen.append(decision)
-                large_bytes += size
+                if size:
+                    decision.is_large = True
+                    large_bytes += size
+                    self.taken_large_bytes += size
             else:
                 later.append(decision)
             open_to_starts[decision.saga_id] = is_start and fits and ready
@@ -118,7 +123,12 @@ class DecisionQueue:
 def _large_bytes(decision: Decision) -> int:
     """Return the size of the payloads that a decision writes, or 0 if they are small."""
     content, saga = decision.content, decision.content.saga
-    size, intents = (len(saga.input), saga.intents) if isinstance(content, NewSaga) else (0, content.intents)
+    if isinstance(content, NewSaga):
+        size, intents = len(saga.input), saga.intents
+    else:
+        size, intents = len(saga.output or b""), content.intents
+        for step in content.steps:
+            size += len(step.request) + len(step.compensation_request) + len(step.lookup_request)
     for intent in intents:
         size += len(intent.request) + len(intent.response or b"")
     return size if size > LARGE_BYTES else 0

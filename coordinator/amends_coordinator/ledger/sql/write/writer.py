@@ -73,6 +73,12 @@ EARLY_FLUSH_COUNT = 32
 Otherwise all sagas would move in step, and the loop, the database and the participants would work only in turns.
 """
 
+RECONNECT_BYTES = 32 << 20
+"""The writer reconnects after this many bytes of large decisions. Nothing else frees what a connection keeps.
+
+sqlite3 keeps a copy of each cached statement's last parameters, and libpq keeps a buffer for its largest message.
+"""
+
 CHECK_INTERVAL_S = 0.5
 """How often the watchdog checks for an unresponsive database."""
 
@@ -409,7 +415,16 @@ class Writer:
                 if isinstance(verdict, Applied) and verdict.by_this:
                     self._last.stored(decision.content)
                 results.append((decision.future, verdict))
+        if self._decisions.taken_large_bytes >= RECONNECT_BYTES:
+            self._release_copies(batch)
         self._deliver(results)
+
+    def _release_copies(self, batch: Batch) -> None:
+        """Free the copies of large payloads before their drivers make more, to send them."""
+        self._decisions.taken_large_bytes = 0
+        self._connection.drop()
+        for decision in batch.decisions:
+            decision.rows = None
 
     def _run_task(self, task: _Task) -> None:
         while True:

@@ -1,27 +1,55 @@
-"""Makes large reads take turns, so that their number does not decide a node's memory.
+"""Makes large requests and large reads take turns, so that their number does not decide a node's memory.
 
-A read holds its saga, the serialized response and gRPC's copy of that until the client has received it.
+A read holds its saga, the serialized response and gRPC's copy of that until the client has received it. A request takes
+about five times its size while it is served, but only its own size while it waits.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from amends_coordinator.auth.errors import OverloadedError
+
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncGenerator, Callable
 
 CAPACITY_BYTES = 16 << 20
-"""The total size of the responses in progress. A larger response proceeds alone."""
+"""The total size of the requests, or of the responses, in progress. A larger one proceeds alone."""
 
 SMALL_BYTES = 128 << 10
-"""A smaller response never waits."""
+"""A smaller message never waits."""
 
 LONGEST_TURN_S = 5.0
 """A client that stops reading delays the others for this long."""
 
+LONGEST_REQUEST_TURN_S = 1.0
+"""A request that waits for its saga delays the others for this long."""
 
-class ResponseBudget:
+
+class RequestBudget:
+    """Admits large requests in order, and refuses them while those in memory total `limit_bytes`."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes = limit_bytes
+        self._held_bytes = 0
+        self._turns = MessageBudget()
+
+    @asynccontextmanager
+    async def admitted(self, size_bytes: int) -> AsyncGenerator[None]:
+        """Wait for a request's turn. Raises `OverloadedError`."""
+        if self._held_bytes >= self._limit_bytes:
+            raise OverloadedError("AMENDS_MAX_RUNNING_BYTES", self._limit_bytes, LONGEST_REQUEST_TURN_S)
+        self._held_bytes += size_bytes
+        try:
+            (await self._turns.reserve(size_bytes)).limit(LONGEST_REQUEST_TURN_S)
+            yield
+        finally:
+            self._held_bytes -= size_bytes
+
+
+class MessageBudget:
     """A first-come, first-served semaphore that counts bytes."""
 
     def __init__(self) -> None:
@@ -47,7 +75,7 @@ class ResponseBudget:
 
 
 class Turn:
-    """One response's share of the budget."""
+    """One message's share of the budget."""
 
     def __init__(self, release: Callable[[], None] | None) -> None:
         self._release = release
@@ -58,8 +86,12 @@ class Turn:
 
     def start_sending(self) -> None:
         """From here on the client sets the pace, so the turn has a time limit."""
+        self.limit(LONGEST_TURN_S)
+
+    def limit(self, seconds: float) -> None:
+        """End the turn after some time at the latest."""
         if self._release is not None:
-            self._timer = asyncio.get_running_loop().call_later(LONGEST_TURN_S, self.end)
+            self._timer = asyncio.get_running_loop().call_later(seconds, self.end)
 
     def end(self, _: object = None) -> None:
         """Release the share. Idempotent."""

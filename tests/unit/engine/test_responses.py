@@ -1,0 +1,118 @@
+"""The limit on large responses in flight, and what a wait keeps in memory. All tests use virtual time."""
+
+import asyncio
+import weakref
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from amends import Saga
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome, SagaState
+from amends_coordinator.engine.execution import responses
+from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
+from tests.support.scenarios.sagas import Do, Undo
+from tests.unit.engine.test_cluster import ACTOR, in_cluster
+from tests.unit.engine.test_memory_budget import LARGE, start, states
+from tests.unit.engine.test_restore import HOUR
+
+LIMIT = 4
+BUDGET = 1 << 30
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+@pytest.fixture(autouse=True)
+def few_calls(monkeypatch):
+    create = responses.ResponseLimiter.__init__
+    monkeypatch.setattr(responses.ResponseLimiter, "__init__", lambda self, _: create(self, 1))
+    monkeypatch.setattr(responses, "LEAST_CALL_COUNT", LIMIT)
+    monkeypatch.setattr(responses, "UNANSWERED_ITEM_COUNT", 2 * LIMIT)
+
+
+def one_step():
+    saga = Saga("one-step", input=ScenarioInput)
+    saga.step("a", Do(name="a"), timeout=HOUR).compensated_by(Undo(name="a"))
+    return saga
+
+
+class Participant:
+    """Takes a second per action, and counts the actions in flight."""
+
+    def __init__(self, size_bytes):
+        self.response = DoResponse(name="r" * size_bytes).SerializeToString()
+        self.calls, self.active, self.most = Counter(), 0, 0
+
+    async def answer(self, request):
+        self.calls[request.saga_id] += 1
+        self.active += 1
+        self.most = max(self.most, self.active)
+        await asyncio.sleep(1)
+        self.active -= 1
+        return Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=self.response)
+
+
+@pytest.mark.parametrize(("size_bytes", "most"), [(LARGE, LIMIT), (10, 20)])
+@in_cluster
+async def test_only_calls_with_large_responses_take_turns(cluster, size_bytes, most):
+    """L1."""
+    participant = Participant(size_bytes)
+    node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
+    await start(node, one_step(), ["first"])
+    await node.end("first")
+    await start(node, one_step(), range(20))
+    await asyncio.sleep(10)
+    assert (participant.most, states(cluster)) == (most, {SagaState.COMMITTED: 21})
+
+
+@in_cluster
+async def test_action_that_waits_for_its_turn_is_not_sent_after_an_abort(cluster):
+    """S10."""
+    participant = Participant(LARGE)
+    node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
+    await start(node, one_step(), ["first"])
+    await node.end("first")
+    await start(node, one_step(), range(LIMIT))
+    await start(node, one_step(), ["late"])
+    await node.engine.commands.abort("late", ACTOR)
+    assert (await node.end("late")).saga.state is SagaState.COMPENSATED
+    assert not participant.calls["late"]
+
+
+@in_cluster
+async def test_items_are_limited_until_their_method_has_responded(cluster):
+    limiter = responses.ResponseLimiter(1)
+    assert (limiter.limits("m", "each.0"), limiter.limits("m", "plain")) == (True, False)
+    turns = [asyncio.create_task(limiter.acquire("m")) for _ in range(5 * LIMIT)]
+    await asyncio.sleep(1)
+    assert sum(turn.done() for turn in turns) == 2 * LIMIT
+    turns.pop().cancel()
+    limiter.record("m", 10)
+    limiter.release("m")
+    await asyncio.gather(*turns)
+    assert not limiter.limits("m", "each.0")
+
+
+@in_cluster
+async def test_wait_does_not_keep_a_large_sleeping_saga_in_memory(cluster, monkeypatch):
+    saga = Saga("sleeper", input=ScenarioInput)
+    saga.wait_for("approval", DoResponse, timeout=HOUR)
+    node, loaded = await cluster.add(), []
+    await start(node, saga, ["s"], LARGE)
+    await asyncio.sleep(1)
+    load = node.ledger.load_outline
+
+    async def load_copy(saga_id):
+        stored = await load(saga_id)
+        loaded.append(weakref.ref(copy := replace(stored.saga)))
+        return replace(stored, saga=copy)
+
+    monkeypatch.setattr(node.ledger, "load_outline", load_copy)
+    waiting = asyncio.create_task(node.engine.wait("s", timeout_s=10))
+    await asyncio.sleep(5)
+    assert [each() for each in loaded] == [None]
+    assert len((await waiting).saga.input) > LARGE
