@@ -27,7 +27,7 @@ from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.payloads.wire import detached
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.connections import connection_message
-from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes, wrap_unconvertible
+from amends_coordinator.grpc_api.reflection.unreadable_payloads import wrap_unconvertible
 from amends_coordinator.ports.ledger import FoundLetter, UnreadableDefinitionError
 from amends_coordinator.ports.ledger.holds import Hold, HoldScope
 
@@ -143,14 +143,6 @@ def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
     if saga.plan.fan_outs:
         names = names.intersection(saga.plan.by_name)  # a fan-out counts once
     return len(names) - sum(step.name in names for step in saga.plan.on_compensated) if names else 0
-
-
-def saga_with_rows(stored: StoredSaga, definition: CompiledDefinition, *, ledger_name: str) -> saga_pb2.Saga:
-    """Map a saga with its intents and dead letters."""
-    message = saga_with_dead_letters(stored, definition)
-    for intent in stored.saga.intents:
-        message.intents.append(intent_message(stored, intent, definition, ledger_name))
-    return show_as_bytes(message, definition)
 
 
 def saga_with_dead_letters(stored: StoredSaga, definition: CompiledDefinition) -> saga_pb2.Saga:

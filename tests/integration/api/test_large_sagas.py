@@ -14,12 +14,12 @@ from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.errors import OverloadedError
 from amends_coordinator.grpc_api import message_budget
-from amends_coordinator.grpc_api.mapping import saga_with_rows
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder
 from amends_coordinator.grpc_api.servicers import reading
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.migrate import VERSION_TABLE
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput, UndoRequest
+from tests.support.api.whole_sagas import saga_with_rows
 from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import Do, Undo

@@ -10,9 +10,10 @@ from amends.v1 import saga_pb2
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.definitions.bindings.keys import key_uuid
-from amends_coordinator.grpc_api.mapping import definition_message, saga_summary, saga_with_rows
+from amends_coordinator.grpc_api.mapping import definition_message, saga_summary
 from scenario.v1 import scenario_pb2
 from tests.support.api.samples import NOW, compiled_errand, errand, failed_saga, stored_errand
+from tests.support.api.whole_sagas import saga_with_rows
 
 
 def test_saga_with_intents_and_dead_letters() -> None:
