@@ -305,7 +305,7 @@ class SqlLedger:
         self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters)
         if not (ids := list(selector.picked)):
             return selector.result(())
-        found = await self._load(ids)
+        found = await self._load_claimed(ids)
         unreadable = {saga_id: error for saga_id, error in found.items() if isinstance(error, UnreadableSagaError)}
         for saga_id, error in unreadable.items():
             _log.error("saga unreadable", saga_id=saga_id, error=str(error))
@@ -315,6 +315,17 @@ class SqlLedger:
             await self.report_unreadable(unreadable, now)
         loaded = (found.get(saga_id) for saga_id in ids)
         return selector.result(each for each in loaded if isinstance(each, StoredSaga) and each.owner == access.node)
+
+    async def _load_claimed(self, ids: Sequence[SagaId]) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
+        """A saga that gets many commands leaves memory after each, so its rows are usually remembered."""
+        known: dict[SagaId, StoredSaga] = {}
+        for saga_id in ids:
+            if saga_id in self._recent:
+                with suppress(UnreadableSagaError):  # the full load returns this error
+                    if (stored := await self._load_recent(saga_id)) is not None:
+                        known[saga_id] = stored
+        others = [saga_id for saga_id in ids if saga_id not in known]
+        return {**known, **(await self._load(others) if others else {})}
 
     async def _resume(self, paused: Sequence[SagaId], now: Instant) -> bool:
         """Resume one batch of paused sagas, and return whether it had room for all of them."""
