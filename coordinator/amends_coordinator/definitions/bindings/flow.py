@@ -12,6 +12,7 @@ from amends._payload_marks import split_accepted_request
 from amends._payload_reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
 from amends._payload_rules import accepted_values, class_rules, field_name, field_rule
 from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.index.progress import NO_ITEMS
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.ids import StepName, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, UnreadableResponseError
@@ -89,12 +90,7 @@ class FlowReaders:
 
         if step not in self.fan_outs:
             return lambda saga, index: response(saga, StepName(step))[index]
-
-        def response_of_item(saga: Saga, index: int) -> Value:
-            responded = SagaView(saga).index.items[StepName(step)].responded
-            return response(saga, item_name(StepName(step), nth(responded, index)))
-
-        return response_of_item
+        return lambda saga, index: response(saga, responding_item(saga, StepName(step), index))
 
     def item_type(self, name: str) -> Descriptor | None:
         """Return the message type of a fan-out's items, or None if they are scalars."""
@@ -139,6 +135,11 @@ class FlowReaders:
             return [stored_part(each, part, request, response) or b"" for each in answered]
 
         return read
+
+
+def responding_item(saga: Saga, fan_out: StepName, index: int) -> StepName:
+    """Return the item whose response has this index in a fan-out's responses."""
+    return item_name(fan_out, nth(SagaView(saga).index.items.get(fan_out, NO_ITEMS).responded, index))
 
 
 def _location(source: pb.Condition | pb.ForEach) -> tuple[str, str]:

@@ -19,7 +19,7 @@ from amends_coordinator.core.model.ids import StepName, item_name
 from amends_coordinator.core.model.plan import UnreadableResponseError
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.bindings.builders import source_of
-from amends_coordinator.definitions.bindings.flow import stored_part
+from amends_coordinator.definitions.bindings.flow import responding_item, stored_part
 from amends_coordinator.definitions.errors import DamagedPayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
@@ -103,6 +103,9 @@ class _Source:
         kind = self._kind
         if kind == _ITEM:
             listed = StepName(self._scope.flow.fan_outs[self.step].step_response.step)
+            if len(steps) == 1 and listed in self._scope.flow.fan_outs:  # one item must not visit every response
+                source = saga.intent(responding_item(saga, listed, int(steps[0].partition(".")[2])), ACTION)
+                return 0 if source is None else len(source.response or b"")
             kind, steps = "step_response" if listed else _INPUT, _calls_of(saga, listed, self._scope)
         if kind == _INPUT:
             return len(saga.input)
