@@ -221,7 +221,7 @@ async def more_steps(trial: Trial, _: int) -> None:
 
 CASES = [
     Case("fan_out_sequential", ITEMS, "item", partial(fan_out, concurrency=1), more_items, repeats=6),
-    Case("fan_out_concurrent", ITEMS, "item", partial(fan_out, concurrency=CONCURRENCY), more_concurrency),
+    Case("fan_out_concurrent", ITEMS, "item", partial(fan_out, concurrency=CONCURRENCY), more_concurrency, rounds=3),
     Case("fan_out_of_responses", ITEMS, "item", partial(fan_out, count=2, concurrency=8), more_items, repeats=4),
     Case("fan_out_faults", ITEMS, "item", troubled_fan_out, more_items, repeats=6),
     Case("fan_out_repair", ITEMS, "item", repair, more_items, repeats=4),

@@ -80,3 +80,28 @@ def test_work_per_item_is_flat_when_no_request_can_be_built():
     (small, _), (large, stored) = work_per_item(saga, 15), work_per_item(saga, 150)
     assert states(stored) == {"each": "SUCCEEDED"} | {f"each.{number}": "FAILED" for number in range(150)}
     assert large < small
+
+
+def test_work_per_item_is_flat_over_the_responses_of_a_fan_out():
+    saga = Saga("s", input=Order)
+    first = saga.for_each("first", saga.input.jobs, work, concurrency=1)
+    saga.for_each("second", first.responses, work, concurrency=1)
+    assert work_per_item(saga, 50)[0] < work_per_item(saga, 10)[0]
+
+
+@pytest.mark.parametrize("refused", [None, 70])
+@rehearsed
+async def test_answers_that_arrive_together_share_a_write(rehearsal, refused):
+    """S4: every item that ran is undone once, also if the refusal is in the middle of a batch."""
+    saga = Saga("s", input=Order)
+    saga.for_each("each", saga.input.jobs, work, concurrency=32)
+    jobs = [Job("refuse" if number == refused else f"job-{number}") for number in range(100)]
+    stored = await rehearsal.client.get((await rehearsal.run(saga, Order(jobs=jobs))).saga_id)
+    assert stored.write_count < 30
+    assert len(set(log.keys)) == len(log.keys)
+    assert log.peak <= 32
+    if refused is None:
+        assert sorted(log.done) == sorted(job.name for job in jobs)
+    else:
+        assert sorted(log.undone) == sorted(log.done)
+        assert len(log.done) >= refused

@@ -26,6 +26,7 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.engine.execution.admission import Admission
+from amends_coordinator.engine.execution.answer_batches import batch_answers
 from amends_coordinator.engine.execution.context import DriverContext
 from amends_coordinator.engine.execution.pauses import PAUSE_US
 from amends_coordinator.engine.execution.quotas import pending_quota_names
@@ -35,12 +36,13 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 from amends_coordinator.ports.ledger.sizes import state_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Sequence
 
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.effects import Call, Effect
     from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.quotas import QuotaReservation
@@ -270,25 +272,31 @@ class Driver:
     async def _write(self, event: Event) -> tuple[Decision, SagaState]:
         """Decide and write, retrying on version conflicts. Also return the state before the decision.
 
+        Queued answers of a large fan-out share the write.
         A conflicting writer has already reported its own state change.
         """
         while True:
-            decision = decide_and_bind(
-                self._saga, event, self._definition, self._context.directory, limits=self._context.size_limits
-            )
-            before = self._saga.state
+            decision, before = self._decided(self._saga, event), self._saga.state
+            joined: Sequence[AttemptEnded] = ()
             if not decision.changed:
                 return decision, before
+            if self._events:
+                decision, joined = batch_answers(self._saga, event, decision, self._events, self._decided)
             try:
                 self._version = await self._append(decision)
             except SupersededError as superseded:
                 self._replace_saga(superseded.current)
                 continue
-            waited_us = self._context.clock.now() - event.at.now
+            waited_us = self._context.clock.now() - (joined[-1] if joined else event).at.now
             if waited_us > SLOW_WRITE_US:
                 decision = postpone_attempts(decision, waited_us)
             self._saga = decision.saga
+            if joined:
+                self._dequeue_answers(joined)
             return decision, before
+
+    def _decided(self, saga: Saga, event: Event) -> Decision:
+        return decide_and_bind(saga, event, self._definition, self._context.directory, limits=self._context.size_limits)
 
     async def _append(self, decision: Decision) -> int:
         """Retry the write through an outage, so that a received answer is never lost."""
@@ -345,6 +353,12 @@ class Driver:
             if current is not None and current.version != self._version:
                 self._replace_saga(current)
             return
+
+    def _dequeue_answers(self, answers: Sequence[AttemptEnded]) -> None:
+        for answer in answers:
+            self._events.popleft()
+            self._admission.end_turn((answer.step, answer.direction))
+            self._emit_attempt(answer)
 
     def _emit_attempt(self, event: AttemptEnded) -> None:
         if event.answer.outcome is Outcome.NOT_SENT:
