@@ -96,8 +96,8 @@ def built(monkeypatch):
     """The size of each message that was built."""
     sizes, build = [], Builder.build
 
-    def counting(*arguments):
-        sizes.append(len(message := build(*arguments)))
+    def counting(*arguments, **options):
+        sizes.append(len(message := build(*arguments, **options)))
         return message
 
     monkeypatch.setattr(Builder, "build", counting)
