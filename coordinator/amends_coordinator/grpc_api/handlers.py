@@ -79,6 +79,7 @@ class RequestBoundary:
         self.telemetry.request_refused(method, reason_of(error).lower())
         if rule_of(error) is INTERNAL_ERROR:
             _log.error("request failed", method=method, exc_info=error)
+        error.__traceback__ = None  # Its frames hold the saga, and a reference cycle would keep them in memory.
         return status_of(error)
 
     async def refuse(self, context: Context, error: Exception, *, method: str) -> Never:
