@@ -105,6 +105,12 @@ WITHOUT = (
     Without("row_is_in_doubt", _never, replace(ADDED, released=True), "S4"),
     Without("row_is_in_doubt", _never, Scenario(shape="C", lookup=False, rolls=True, released=True), "S4"),
     Without("may_gain_barrier", _never, replace(ADDED, released=True, unannounced=True), "S4"),
+    Without(
+        "unanswered_instances",
+        lambda _: (),
+        replace(ADDED, released=True, unannounced=True, lookup=True, crashes=False),
+        "S4",
+    ),
     Without("forced_undo_is_unproven", _never, replace(ADDED, released=True, unannounced=True, rounds=2), "S4"),
     Without("may_have_missed_barrier", _never, replace(ADDED, shape="P"), "S6"),
     Without("seal_counts", _always, replace(ALONE, elsewhere=True), "S4"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING
 from zlib import crc32
 
@@ -10,7 +11,7 @@ from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, send
 from amends_coordinator.calls.capacity import Capacity, Slot, WithdrawnError
 from amends_coordinator.calls.channels import Channels
 from amends_coordinator.calls.tls import Secrets
-from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.answer import CHECKED_SUFFIX, Answer
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.definitions.errors import listing
@@ -97,7 +98,8 @@ class UnaryParticipants:
             if timeout_us < MIN_TIMEOUT_US:
                 return _not_sent("the deadline passed before the call could be sent")
             may_stream = self._call_streams and _may_stream(request, slot.instance, instances)
-            return await send(
+            receivers = self._receivers(service, slot.instance)
+            answer = await send(
                 slot.connection.channel,
                 request,
                 timeout_s=timeout_us / 1e6,
@@ -106,10 +108,11 @@ class UnaryParticipants:
                 secret=slot.connection.metadata,
                 streams=slot.connection.streams(self._limit_bytes) if may_stream else None,
                 instance_id=slot.instance.instance_id,
-                instances=self._receivers(service, slot.instance),
+                instances=_short_ids(receivers),
             )
         finally:
             self._capacity.release(slot.instance)
+        return _received_by(receivers, answer)
 
     def withdraw(self, key: IdempotencyKey) -> None:
         """See `ports.participants.Participants.withdraw`."""
@@ -148,12 +151,12 @@ class UnaryParticipants:
         self._round_robin[service, participant] += 1
         return (*found[turn:], *found[:turn])
 
-    def _receivers(self, service: str, instance: InstanceRow) -> tuple[str, ...]:
-        """Identify the processes at an instance's address: its replicas behind a load balancer, or its successor."""
+    def _receivers(self, service: str, instance: InstanceRow) -> Sequence[InstanceRow]:
+        """Return the processes at an instance's address: its replicas behind a load balancer, or its successor."""
         if instance.connection is not None:
             return ()
         live = self._directory.instances(service=service, participant=instance.participant)
-        return tuple(_short_id(each) for each in live if each.address == instance.address) or (_short_id(instance),)
+        return [each for each in live if each.address == instance.address] or [instance]
 
     def _not_reached(self, service: str, instances: Sequence[InstanceRow]) -> Answer:
         return _not_sent(self._channels.secret_error(instances) or _unreachable(service, instances))
@@ -201,6 +204,17 @@ class _ServiceRemovedError(Exception):
 def _short_id(instance: InstanceRow) -> str:
     """The ledger stores these with actions, and an instance id has up to 128 characters."""
     return f"{crc32(instance.instance_id.encode()):08x}"
+
+
+def _short_ids(instances: Sequence[InstanceRow]) -> tuple[str, ...]:
+    return tuple(map(_short_id, instances))
+
+
+def _received_by(receivers: Sequence[InstanceRow], answer: Answer) -> Answer:
+    """Add what the registry knows about the instances that may have received a call."""
+    if answer.row_withheld and all(each.instance_id.endswith(CHECKED_SUFFIX) for each in receivers):
+        return replace(answer, row_withheld=False)
+    return replace(answer, instances=_short_ids(receivers)) if answer.outcome is not Outcome.SUCCEEDED else answer
 
 
 def _may_stream(request: CallRequest, instance: InstanceRow, instances: Sequence[InstanceRow]) -> bool:

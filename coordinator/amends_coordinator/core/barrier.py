@@ -64,6 +64,13 @@ def mark_barrier_missing(step: StepPlan, intent: Intent) -> Intent:
     return replace(intent, attempts=(*intent.attempts[:-1], replace(intent.attempts[-1], barrier_missing=True)))
 
 
+def record_instances(step: StepPlan, action: Intent, instances: tuple[str, ...]) -> Intent:
+    """Store the instances that may have run an action with its latest attempt."""
+    if not (instances and action.attempts and guards.may_gain_barrier(step)):
+        return action
+    return replace(action, attempts=(*action.attempts[:-1], replace(action.attempts[-1], instances=instances)))
+
+
 def _action_terms(step: StepPlan) -> BarrierTerms:
     call = step.action
     if step.kind in _NEVER_SEALED:  # a barrier must not replay a response that the coordinator retries

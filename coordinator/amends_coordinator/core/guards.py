@@ -80,12 +80,13 @@ def may_undo_unrecorded(step: StepPlan, compensation: Intent) -> bool:
 def row_is_in_doubt(step: StepPlan, action: Intent, barrier_added: bool) -> bool:
     """Whether a barrier may have no row for an action that happened, so that an older one must not look for it.
 
-    An older barrier then withholds the stored response. If the action's instances are unknown, as at a static
-    participant, an undeclared barrier is doubted only if the request identifies the work without that response.
+    An older barrier then withholds the stored response. If no single instance is known to have run the action, as at a
+    static participant or behind a load balancer, an undeclared barrier is doubted only if the request identifies the
+    work without that response.
     """
     if barrier_added or action.barrier_missing or action.state is IntentState.RESOLVED:
         return True
-    return step.guarantee is not Guarantee.BARRIER and not action.instances and _names_its_work(step)
+    return may_gain_barrier(step) and len(action.instances) != 1 and _names_its_work(step)
 
 
 def _names_its_work(step: StepPlan) -> bool:
@@ -94,8 +95,21 @@ def _names_its_work(step: StepPlan) -> bool:
 
 
 def may_gain_barrier(step: StepPlan) -> bool:
-    """Whether a deployment can add an undeclared barrier between the step's action and its compensation."""
-    return step.compensation is not None and step.guarantee is not Guarantee.BARRIER
+    """Whether a deployment can add an undeclared barrier between the step's action and its compensation.
+
+    An annotated action writes its row even if another call weakens the step's guarantee.
+    """
+    is_declared = step.guarantee is Guarantee.BARRIER or step.action.barrier_annotated
+    return step.compensation is not None and not is_declared
+
+
+def unanswered_instances(action: Intent) -> tuple[str, ...]:
+    """Return the instances that may have run an action which a lookup found. The lookup's own may be newer.
+
+    An attempt that was cancelled, or whose node crashed, has none recorded. It gets an id that equals no real one.
+    """
+    unknown = [each for each in action.attempts if each.outcome in (Outcome.UNKNOWN, None)]
+    return tuple(sorted({instance for each in unknown for instance in each.instances or ("unknown",)}))
 
 
 def forced_undo_is_unproven(step: StepPlan, compensation: Intent, answer: Answer) -> bool:

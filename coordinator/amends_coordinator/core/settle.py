@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.barrier import is_beyond_barrier
+from amends_coordinator.core.barrier import is_beyond_barrier, record_instances
 from amends_coordinator.core.budget import Charge, backoff_us, charge, stalled
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan, UnreadableResponseError
@@ -61,6 +61,8 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) 
         if isinstance(step.form, PollPlan) and not aborts and not step.form.is_done(answer.response or b""):
             return _poll_again(draft, step, step.form, intent)
         return _action_succeeded(draft, step, intent, answer)
+    if answer.outcome is Outcome.UNKNOWN and step.lookup is not None:
+        intent = draft.put(intent, attempts=record_instances(step, intent, answer.instances).attempts)
     if answer.outcome is not Outcome.NOT_SENT and answer.status_code in step.action.already_done_codes:
         # An effect exists. The lookup tells whether it is ours; if not, this was a refusal.
         draft.move(intent, IntentMove.GIVEN_UP)
@@ -158,7 +160,8 @@ def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) 
     action = action_of(draft, step)
     if answer.outcome is Outcome.SUCCEEDED:
         draft.move(lookup, IntentMove.ANSWERED_OK, response=answer.response)
-        return _action_succeeded(draft, step, action, answer)
+        instances = answer.instances and (guards.unanswered_instances(action) or answer.instances)
+        return _action_succeeded(draft, step, action, replace(answer, instances=instances))
     if step.lookup is None:  # a replay, which gets the action's own rejection
         if answer.outcome is Outcome.REJECTED_SEALED:
             return _settle_not_found(draft, step, lookup, action, answer)
@@ -243,9 +246,7 @@ def action_of(draft: Draft, step: StepPlan) -> Intent:
 
 
 def _action_succeeded(draft: Draft, step: StepPlan, action: Intent, answer: Answer) -> Failure | None:
-    attempts = action.attempts
-    if answer.instances and attempts and guards.may_gain_barrier(step):
-        attempts = (*attempts[:-1], structs.replace(attempts[-1], instances=answer.instances))
+    attempts = record_instances(step, action, answer.instances).attempts
     draft.move(action, IntentMove.ANSWERED_OK, response=answer.response, unsettled=False, attempts=attempts)
     if answer.abort_reason is None:
         return None

@@ -36,6 +36,8 @@ SEALED_TRAILER = "amends-sealed"
 CHECKED_TRAILER = "amends-row-checked"
 ABORT_TRAILER = "amends-abort-bin"
 DETAILS_TRAILER = "grpc-status-details-bin"
+CHECKED_SUFFIX = ".checked"
+"""Ends an instance id. It replaces `CHECKED_TRAILER`, which a server without a step interceptor never sends."""
 
 Pair: TypeAlias = tuple[str, str | bytes]
 Trailers: TypeAlias = tuple[Pair, ...]

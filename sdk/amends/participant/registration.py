@@ -27,7 +27,7 @@ from amends._poller import hide_spurious_wakeups
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.services import files_of, read_servicer
-from amends.participant._wire import error_reason
+from amends.participant._wire import CHECKED_SUFFIX, error_reason
 from amends.participant.errors import DescriptorConflictError, InvalidParticipantError, NotStartedError
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, ParticipantInstance, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
@@ -220,7 +220,7 @@ class Registration:
     def __init__(
         self, request: RegisterParticipantRequest, *, coordinator: str, credentials: AnyCredentials = None
     ) -> None:
-        self.instance_id = request.instance.instance_id = uuid.uuid4().hex
+        self.instance_id = request.instance.instance_id = uuid.uuid4().hex + CHECKED_SUFFIX
         self.accepted = asyncio.Event()
         self._failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._request, self._coordinator = request, coordinator

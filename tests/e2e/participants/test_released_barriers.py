@@ -78,6 +78,9 @@ class Proxy(grpc.GenericRpcHandler):
         hook, self.after_first = self.after_first, None
         if hook is not None:
             await hook()
+        if fault == "run without the barrier and lose the reply":
+            self.first = "run without the barrier"
+            await context.abort(grpc.StatusCode.UNAVAILABLE, fault)
         if fault == "run without the barrier":
             context.set_trailing_metadata([("amends-abort-bin", b"roll back")])
             return SpendResponse(spend_id="earlier", left_count=1).SerializeToString()
@@ -106,10 +109,11 @@ class Scene:
     def __init__(self, address, proxy, port, database):
         self.address, self.proxy, self.port, self.database = address, proxy, port, PointsDatabase(database)
 
-    async def play(self, saga, count, first, *, barrier=True, restarts=False, forgiving=False):
+    async def play(self, saga, count, first, *, barrier=True, restarts=False, rolls=False, forgiving=False):
         """Return the saga's end and the points that are left.
 
         `barrier` is what the participant declares. With `restarts`, a new instance registers after the first call.
+        With `rolls`, both instances share the address at the first call, and the old one then leaves.
         """
         self.proxy.forgiving = forgiving
         customer, self.proxy.first = self.database.open_account(saga.name), first
@@ -125,6 +129,10 @@ class Scene:
             await registry.RegisterParticipant(registration)
             registration.instance.instance_id = "restarted"
             self.proxy.after_first = (lambda: registry.RegisterParticipant(registration)) if restarts else None
+            if rolls:
+                await registry.RegisterParticipant(registration)
+                leaving = DeregisterParticipantRequest(name="points", instance_id="proxy")
+                self.proxy.after_first = lambda: registry.DeregisterParticipant(leaving)
             await SagaServiceStub(channel).RegisterSagaDefinition(RegisterSagaDefinitionRequest(definition=saga))
             async with asyncio.timeout(120):
                 end = await client.run(saga.name, SpendRequest(customer_id=customer, point_count=count))
@@ -209,18 +217,35 @@ async def test_barrier_added_later_runs_the_compensation(scene, is_released):
     assert "not made here" in end.dead_letters[0].last_error
 
 
-def undeclared():
-    saga = definition(barrier=False)
+def undeclared(**options):
+    saga = definition(barrier=False, **options)
     saga.steps[0].compensation.retry.maximum_refusal_count = 1
     return saga
 
 
-async def test_undeclared_barrier_added_later_runs_the_compensation(scene, is_released):
+@pytest.mark.parametrize(
+    ("first", "deployment"),
+    [
+        ("run without the barrier", "restarts"),
+        ("run without the barrier", "rolls"),
+        ("run without the barrier and lose the reply", "restarts"),
+    ],
+    ids=["restart", "behind a load balancer", "before the lookup"],
+)
+async def test_undeclared_barrier_added_later_runs_the_compensation(scene, is_released, first, deployment):
     """The handler runs, and rejects the call because no row holds the action's response."""
-    saga = undeclared()
-    end, _ = await scene.play(saga, 5, "run without the barrier", barrier=False, restarts=True)
+    end, _ = await scene.play(undeclared(lookup=True), 5, first, barrier=False, **{deployment: True})
     assert isinstance(end, CompensationFailed)
     assert "not made here" in end.dead_letters[0].last_error
+
+
+async def test_annotated_action_keeps_its_row_in_a_weaker_step(scene, is_released):
+    saga = definition(lookup=True)
+    saga.steps[0].lookup.method = f"{SERVICE}/FindSpend"
+    saga.steps[0].lookup.guarantee = annotations_pb2.GUARANTEE_KEY
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    end, points = await scene.play(saga, 5, "roll back", restarts=True)
+    assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
 
 
 async def test_healthy_undeclared_barrier_supplies_the_stored_response(scene, is_released):

@@ -74,8 +74,10 @@ async def test_compensation_prefers_the_instance_of_its_action() -> None:
         request = request._replace(barrier=BarrierTerms(row_instances=(await participants.call(request)).instances))
         rows[:] = [replace(row, instance_id="new", address=second)]
         assert (await participants.call(request)).row_withheld
+        rows[:] = [replace(row, instance_id="new.checked", address=second)]
+        assert not (await participants.call(request)).row_withheld
         rows.append(row)
         assert not any([(await participants.call(request)).row_withheld for _ in range(2)])
         await participants.close()
     targets = [[call["amends-action-target"] for call in calls] for calls in (at_first, at_second)]
-    assert targets == [["same"] * 3, ["other"]]
+    assert targets == [["same"] * 3, ["other"] * 2]

@@ -49,6 +49,7 @@ async def test_registers_services_and_deregisters_on_stop() -> None:
             assert registry.deregistered.empty()
         gone = await registry.next_deregistered()
         assert (gone.name, gone.instance_id) == ("inventory", instance.instance_id)
+        assert instance.instance_id.endswith(".checked")
 
 
 async def test_every_start_is_a_new_instance() -> None:

@@ -150,10 +150,11 @@ class Explorer:
         return tuple(truths)
 
     def _deployments(self, state: State) -> Iterator[tuple[str, State]]:
-        """Nothing but the compensation of a known success can detect an empty database or an unannounced barrier."""
+        """Only the compensation of a known or found success can detect an empty database or an unannounced barrier."""
         facts = self.graph.facts[state[0]]
         for step, participant in enumerate(self._participants):
             detectable = facts.state is SagaState.COMPENSATING and step in facts.succeeded
+            detectable |= self.graph.scenario.unannounced and (step, Direction.LOOKUP) in facts.in_flight
             if detectable or (
                 participant.step.guarantee is not Guarantee.BARRIER and not self.graph.scenario.unannounced
             ):

@@ -121,7 +121,7 @@ class Participant:
 
     def _received(self, answer: Answer, truth: Truth) -> Answer:
         """Add what the coordinator knows about the sender."""
-        if not self.scenario.unannounced or answer.outcome is not Outcome.SUCCEEDED:
+        if not self.scenario.unannounced or answer.outcome not in (Outcome.SUCCEEDED, Outcome.UNKNOWN):
             return answer
         is_withheld = self.scenario.released and truth.terms.row_in_doubt
         return replace(answer, instances=_instances(truth), row_withheld=is_withheld)
@@ -213,6 +213,9 @@ class Participant:
             return
         if direction is Direction.LOOKUP and self.scenario.elsewhere:
             yield NOT_FOUND_SEALED, truth
+            return
+        if direction is Direction.LOOKUP and self.scenario.unannounced:  # it still reads the service's own data
+            yield from self._at_old_instance(truth, direction)
             return
         if truth.old_instance:
             yield from self._at_old_instance(truth, direction)

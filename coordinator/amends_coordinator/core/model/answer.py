@@ -24,6 +24,8 @@ EXECUTED_TRAILER = "amends-executed"
 SEALED_TRAILER = "amends-sealed"
 CHECKED_TRAILER = "amends-row-checked"
 ABORT_TRAILER = "amends-abort-bin"
+CHECKED_SUFFIX = ".checked"
+"""Ends the id of an instance whose every OK counts as if it had `CHECKED_TRAILER`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)  # exported by amends.testing: `dataclasses.replace` must work
@@ -39,7 +41,7 @@ class Answer:
         abort_reason: Set if the participant succeeded but requests a rollback.
         retry_delay_us: The delay requested through `RetryInfo`.
         metadata: The participant's `ErrorInfo.metadata`.
-        instances: Short ids of the instances that may have sent this success. Empty for a static participant.
+        instances: Short ids of the instances that may have received the call. Empty for a static participant.
         row_withheld: An older barrier may have run this compensation without the action's stored response.
     """
 

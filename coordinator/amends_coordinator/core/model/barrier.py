@@ -24,7 +24,7 @@ class BarrierTerms(NamedTuple):
         conditional: Only a barrier that tests `rejected_if` may accept this compensation.
         if_unrecorded: Set on a compensation whose action is known to have happened.
         row_in_doubt: The action may have no row, so a barrier that ignores `if_unrecorded` must not look for one.
-        row_instances: If not empty, the row is in doubt at every other instance, whose barrier may be newer.
+        row_instances: If not empty, the row is in doubt at any other set of instances, whose barrier may be newer.
     """
 
     rejected_if: str = ""
@@ -38,7 +38,7 @@ class BarrierTerms(NamedTuple):
 
     def doubts_row_at(self, instances: tuple[str, ...]) -> bool:
         """Whether the row is in doubt for a call that one of these instances receives."""
-        return self.row_in_doubt or (bool(self.row_instances) and not set(instances).issubset(self.row_instances))
+        return self.row_in_doubt or (bool(self.row_instances) and set(instances) != set(self.row_instances))
 
 
 NO_TERMS = BarrierTerms()

@@ -89,7 +89,7 @@ class Attempt(Struct, frozen=True, kw_only=True):
     restored: bool = False
     """Its outcome was unknown in a restored backup. See `core.restore`."""
     instances: tuple[str, ...] = ()
-    """The `Answer.instances` that reported the action's success, if the step can be undone and declares no barrier."""
+    """The instances that may have run the action, if the step can be undone and declares no barrier."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):
@@ -165,7 +165,7 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def instances(self) -> tuple[str, ...]:
-        """The instances that reported this action's success, if they are known."""
+        """The instances that may have run this successful action, if they are known."""
         return self.attempts[-1].instances if self.attempts else ()
 
     @property
