@@ -275,7 +275,7 @@ def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
     sizes: dict[str, int] = {}
     for start in range(0, len(ids), CHUNK):
         rows = connection.execute(_SUMMARY_BYTES, {"ids": ids[start : start + CHUNK]})
-        sizes.update((row[0], row[1]) for row in rows)
+        sizes.update((row[0], row[-1]) for row in rows)
     totals = accumulate(sizes.get(saga_id, 0) for saga_id in ids)
     return next((count for count, total in enumerate(totals, start=1) if total >= PAGE_BYTES), len(ids))
 
