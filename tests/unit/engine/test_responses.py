@@ -3,13 +3,14 @@
 import asyncio
 import weakref
 from collections import Counter
+from datetime import timedelta
 
 import pytest
 from msgspec.structs import replace
 
-from amends import Saga
+from amends import Retry, Saga
 from amends_coordinator.core.model.answer import Answer
-from amends_coordinator.core.model.states import Outcome, SagaState
+from amends_coordinator.core.model.states import IntentState, Outcome, SagaState
 from amends_coordinator.engine.execution import responses
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.support.scenarios.sagas import Do, Undo
@@ -34,16 +35,17 @@ def few_calls(monkeypatch):
     monkeypatch.setattr(responses, "UNANSWERED_ITEM_COUNT", 2 * LIMIT)
 
 
-def one_step():
+def one_step(**options):
     saga = Saga("one-step", input=ScenarioInput)
-    saga.step("a", Do(name="a"), timeout=HOUR).compensated_by(Undo(name="a"))
+    saga.step("a", Do(name="a"), timeout=HOUR, **options).compensated_by(Undo(name="a"))
     return saga
 
 
 class Participant:
-    """Takes a second per action, and counts the actions in flight."""
+    """Counts the actions in flight. One takes a second, or `hang_s` in a numbered saga."""
 
-    def __init__(self, size_bytes):
+    def __init__(self, size_bytes, hang_s=1):
+        self.hang_s = hang_s
         self.response = DoResponse(name="r" * size_bytes).SerializeToString()
         self.calls, self.active, self.most = Counter(), 0, 0
 
@@ -51,7 +53,7 @@ class Participant:
         self.calls[request.saga_id] += 1
         self.active += 1
         self.most = max(self.most, self.active)
-        await asyncio.sleep(1)
+        await asyncio.sleep(self.hang_s if request.saga_id.isdigit() else 1)
         self.active -= 1
         return Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=self.response)
 
@@ -69,31 +71,68 @@ async def test_only_calls_with_large_responses_take_turns(cluster, size_bytes, m
     assert (participant.most, states(cluster)) == (most, {SagaState.COMMITTED: 21})
 
 
-@in_cluster
-async def test_action_that_waits_for_its_turn_is_not_sent_after_an_abort(cluster):
-    """S10."""
-    participant = Participant(LARGE)
+async def node_without_turns(cluster):
+    """Return a node whose turns are all held by calls that hang, and its participant."""
+    participant = Participant(LARGE, hang_s=3_000)
     node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
     await start(node, one_step(), ["first"])
     await node.end("first")
     await start(node, one_step(), range(LIMIT))
+    return node, participant
+
+
+@in_cluster
+async def test_abort_withdraws_an_action_that_waits_for_its_turn(cluster):
+    """S10."""
+    node, participant = await node_without_turns(cluster)
     await start(node, one_step(), ["late"])
     await node.engine.commands.abort("late", ACTOR)
-    assert (await node.end("late")).saga.state is SagaState.COMPENSATED
+    await asyncio.sleep(1)
+    assert cluster.saga("late").state is SagaState.COMPENSATED
     assert not participant.calls["late"]
 
 
 @in_cluster
+async def test_stopping_node_leaves_a_call_that_waits_for_its_turn_unsent(cluster):
+    node, participant = await node_without_turns(cluster)
+    await start(node, one_step(at_most_once=True), ["late"])
+    await asyncio.sleep(1)
+    await node.engine._supervisor.stop(1)
+    await cluster.add(participant.answer)
+    assert [attempt.outcome for attempt in cluster.saga("late").intents[0].attempts] == [Outcome.NOT_SENT]
+
+
+@in_cluster
+async def test_hung_participant_takes_no_turns_from_another_with_the_same_method(cluster):
+    """L2."""
+    node, _ = await node_without_turns(cluster)
+    await start(node, one_step(participant="other"), ["other"])
+    await asyncio.sleep(2)
+    assert cluster.saga("other").state is SagaState.COMMITTED
+
+
+@in_cluster
+async def test_best_effort_step_waits_for_its_turn_for_about_one_budget(cluster):
+    """L2."""
+    node, _ = await node_without_turns(cluster)
+    saga, retry = Saga("optional", input=ScenarioInput), Retry(total_timeout=timedelta(seconds=10))
+    saga.retriable("a", Do(name="a"), best_effort=True, timeout=HOUR, retry=retry)
+    await start(node, saga, ["optional"])
+    await asyncio.sleep(20)
+    assert [intent.state for intent in cluster.saga("optional").intents] == [IntentState.FAILED]
+
+
+@in_cluster
 async def test_items_are_limited_until_their_method_has_responded(cluster):
-    limiter = responses.ResponseLimiter(1)
+    limiter, route = responses.ResponseLimiter(1), responses.Route("p", "m")
     assert (limiter.limits("m", "each.0"), limiter.limits("m", "plain")) == (True, False)
-    turns = [asyncio.create_task(limiter.acquire("m")) for _ in range(5 * LIMIT)]
+    turns = [asyncio.create_task(limiter.acquire(route, str(number), 10)) for number in range(5 * LIMIT)]
     await asyncio.sleep(1)
     assert sum(turn.done() for turn in turns) == 2 * LIMIT
     turns.pop().cancel()
     limiter.record("m", 10)
-    limiter.release("m")
-    await asyncio.gather(*turns)
+    limiter.release(route)
+    assert all(await asyncio.gather(*turns))
     assert not limiter.limits("m", "each.0")
 
 

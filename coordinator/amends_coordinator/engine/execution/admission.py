@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.guards import ROLLING_BACK
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.saga import idempotency_key
-from amends_coordinator.core.model.states import Direction, Outcome, SagaState
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.outages import patience_us
 from amends_coordinator.engine.execution.quotas import queued_us, quota_name
+from amends_coordinator.engine.execution.responses import Route
 from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 from amends_coordinator.ports.participants import FULL
 
@@ -18,8 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable
 
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.ids import SagaId, StepName
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.quotas import QuotaReservation
     from amends_coordinator.ports.ledger import StoredSaga
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 
 _QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
 _MEMORY_FULL = "this node's memory for sagas is full; this saga is queued in the ledger"
-_ROLLING_BACK = "a rollback began while the call waited for memory for its response"
+_NO_TURN = "the call waited for memory for its response, which other calls of {method} hold"
 _STOPPING = "this node is stopping; the saga's next owner makes the call"
 
 
@@ -45,36 +47,46 @@ class Admission:
         self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
         self.reservation = reservation
         self.draining = False
-        self.turns: dict[CallKey, str] = {}
-        """The method of each call that counts in `ResponseLimiter`."""
+        self.turns: dict[CallKey, Route] = {}
+        """The route of each call that counts in `ResponseLimiter`."""
 
-    async def take_turn(self, key: CallKey, method: str) -> None:
-        """Wait until there is memory for a call's response."""
-        self.end_turn(key)
-        await self._context.responses.acquire(method)
-        self.turns[key] = method
+    async def take_turn(self, saga: Saga, intent: Intent, timeout_us: int) -> Answer | None:
+        """Wait for memory for a response, as long as for a slot. Return the result of a call that gets none."""
+        self.end_turn(intent.key)
+        route, key = Route(intent.participant, intent.method), idempotency_key(saga.id, *intent.key)
+        if (left_us := patience_us(saga, intent)) is not None:
+            timeout_us = min(timeout_us, left_us)
+        if not await self._context.responses.acquire(route, key, timeout_us / 1e6):
+            return Answer(outcome=Outcome.NOT_SENT, message=_NO_TURN.format(method=intent.method), reason=FULL)
+        self.turns[intent.key] = route
+        return None
 
     def end_turn(self, key: CallKey) -> None:
         """Idempotent."""
-        if (method := self.turns.pop(key, None)) is not None:
-            self._context.responses.release(method)
+        if (route := self.turns.pop(key, None)) is not None:
+            self._context.responses.release(route)
 
     def record_response(self, key: CallKey, method: str, response: bytes | None) -> None:
         if response is not None and (len(response) > LARGE_BYTES or key in self.turns):
             self._context.responses.record(method, len(response))
 
-    def drain(self, saga_id: SagaId, calls: Iterable[CallKey]) -> None:
+    def withdraw(self, key: CallKey) -> None:
+        """End a call as not sent if it still waits for a turn or a slot."""
+        self._context.responses.withdraw(name := idempotency_key(self._saga_id, *key))
+        self._context.participants.withdraw(name)
+
+    def drain(self, calls: Iterable[CallKey]) -> None:
         """In a cluster, leave unsent calls to the next owner. Cancelled later, their outcome would be unknown."""
         self.draining = True
         if self._context.ledger.shared:
             for key in calls:
-                self._context.participants.withdraw(idempotency_key(saga_id, *key))
+                self.withdraw(key)
 
     def withdraw_held(self, saga: Saga, calls: Container[CallKey]) -> None:
         """End the calls that a new hold covers and that still wait for a slot."""
         for intent in saga.pending:
             if intent.key in calls and self._context.holds.covering(saga.plan.name, intent.participant):
-                self._context.participants.withdraw(idempotency_key(saga.id, *intent.key))
+                self.withdraw(intent.key)
 
     @property
     def must_yield(self) -> bool:
@@ -99,13 +111,6 @@ class Admission:
         if answer is None and self._context.memory.is_leaving(saga.id):
             return Answer(outcome=Outcome.NOT_SENT, message=_MEMORY_FULL)
         return answer
-
-    @staticmethod
-    def withdrawn(before: SagaState, state: SagaState, direction: Direction) -> Answer | None:
-        """Return the result of an action whose saga began to roll back while the call waited for its turn, or None."""
-        if direction is Direction.ACTION and state in ROLLING_BACK and before not in ROLLING_BACK:
-            return Answer(outcome=Outcome.NOT_SENT, message=_ROLLING_BACK, reason=FULL)
-        return None
 
     def refusal(self, name: str) -> Answer | None:
         """Return the result of an attempt that draining or a full quota keeps back, or None if it may be sent."""

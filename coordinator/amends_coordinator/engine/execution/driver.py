@@ -23,7 +23,6 @@ from amends_coordinator.core.model.effects import (
 )
 from amends_coordinator.core.model.events import AttemptEnded, Event, Woken
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.engine.execution.admission import Admission
 from amends_coordinator.engine.execution.answer_batches import batch_answers
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.effects import Call, Effect
     from amends_coordinator.core.model.ids import StepName
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.quotas import QuotaReservation
@@ -161,7 +160,7 @@ class Driver:
 
     def drain(self) -> None:
         """Return from `run` as soon as no call is in flight, because the node is stopping."""
-        self._admission.drain(self._saga.id, self._calls)
+        self._admission.drain(self._calls)
         self.exit_if_idle()
 
     def withdraw_held_calls(self) -> None:
@@ -267,7 +266,7 @@ class Driver:
         """End actions that still wait for a slot. They were never sent, so they need no compensation."""
         for step, direction in self._calls:
             if direction is Direction.ACTION:
-                self._context.participants.withdraw(idempotency_key(self._saga.id, step, direction))
+                self._admission.withdraw((step, direction))
 
     async def _write(self, event: Event) -> tuple[Decision, SagaState]:
         """Decide and write, retrying on version conflicts. Also return the state before the decision.
@@ -416,20 +415,21 @@ class Driver:
         """Make one attempt and queue its result, unless it is cancelled."""
         effect, context, admission = call.effect, self._context, self._admission
         token, interrupted, name = context.pauses.enter(), False, ""
-        call.has_begun, withdrawn = True, None
+        call.has_begun, denied = True, None
         try:
             intent = self._saga.intent(*call.key)
             assert intent is not None
             if self._cancelling or not context.lease.holds or context.responses.limits(intent.method, effect.step):
-                withdrawn = await self._wait_until_ready(call.key, intent.method)
+                denied = await self._wait_until_ready(effect, intent)
                 intent = self._saga.intent(*call.key) or intent
             now = context.clock.now()
-            interrupted = now - intent.attempt_start_time > PAUSE_US  # held up by a turn, the lease or a slow insert
+            # A turn, the lease or a slow insert may have held it up. A wait in vain counts as time unsent.
+            interrupted = denied is None and now - intent.attempt_start_time > PAUSE_US
             request = call_request(
                 self._saga, intent, effect, self._definition, context.settings, now, directory=context.directory
             )
             held, name = admission.held(self._saga, request), admission.quota_name(request)
-            answer = held or withdrawn or admission.refusal(name)
+            answer = held or denied or admission.refusal(name)
             if answer is None:
                 answer = await context.participants.call(request)
                 self._reservation.record_answer(name, answer)
@@ -454,18 +454,17 @@ class Driver:
         at = admission.attempt_context(call.key, name, answer, interrupted=interrupted)
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
 
-    async def _wait_until_ready(self, key: tuple[StepName, Direction], method: str) -> Answer | None:
-        """Wait for a call's turn, for cancelled calls and for the lease. Return its result if it is withdrawn."""
-        withdrawn = None
-        if self._context.responses.limits(method, key[0]):
-            state = self._saga.state
-            await self._admission.take_turn(key, method)
-            withdrawn = self._admission.withdrawn(state, self._saga.state, key[1])
+    async def _wait_until_ready(self, effect: Call, intent: Intent) -> Answer | None:
+        """Wait for a call's turn, for cancelled calls and for the lease. Return its result if it gets no turn."""
+        denied = None
+        if self._context.responses.limits(intent.method, effect.step):
+            timeout_us = effect.deadline_time - intent.attempt_start_time
+            denied = await self._admission.take_turn(self._saga, intent, timeout_us)
         if self._cancelling:
             await asyncio.wait(self._cancelling.values())
         if not self._context.lease.holds:
             await self._context.lease.held()
-        return withdrawn
+        return denied
 
     async def _resume(self) -> None:
         await self._decide_all()

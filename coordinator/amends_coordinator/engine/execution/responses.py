@@ -1,14 +1,15 @@
 """Bounds the large responses that participants may send at once. A response takes memory before its saga is counted.
 
 gRPC reads a response as soon as it arrives, so only the number of calls can limit that memory. A method's recent
-responses predict its next ones. Each method has its own limit, so a participant that hangs delays no other.
+responses predict its next ones. Each method has its own limit at each participant, so one that hangs delays no other.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 
@@ -22,10 +23,15 @@ DECAY = 0.98
 """A method's expected size falls by this factor with each smaller response."""
 
 
+class Route(NamedTuple):
+    participant: str
+    method: str
+
+
 @dataclass(slots=True)
 class _Calls:
     count: int = 0
-    waiting: deque[asyncio.Future[None]] = field(default_factory=deque[asyncio.Future[None]])
+    waiting: OrderedDict[asyncio.Future[bool], None] = field(default_factory=OrderedDict[asyncio.Future[bool], None])
 
 
 class ResponseLimiter:
@@ -34,7 +40,8 @@ class ResponseLimiter:
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._expected_bytes: dict[str, int] = {}  # 0 for small responses
-        self._calls: dict[str, _Calls] = {}
+        self._calls: dict[Route, _Calls] = {}
+        self._waiting: dict[str, asyncio.Future[bool]] = {}  # by idempotency key
 
     def limits(self, method: str, step: str) -> bool:
         """Whether a call must `acquire` its turn."""
@@ -46,32 +53,51 @@ class ResponseLimiter:
         expected_bytes = max(size_bytes, int(self._expected_bytes.get(method, 0) * DECAY))
         self._expected_bytes[method] = expected_bytes if expected_bytes > LARGE_BYTES else 0
 
-    async def acquire(self, method: str) -> None:
-        """Wait for a turn, in order. Safe to cancel."""
-        calls = self._calls.setdefault(method, _Calls())
-        calls.waiting.append(turn := asyncio.get_running_loop().create_future())
-        self._admit(method, calls)
+    async def acquire(self, route: Route, key: str, timeout_s: float) -> bool:
+        """Wait for a turn, in order. Return False after a timeout or `withdraw`. Safe to cancel."""
+        calls, loop = self._calls.setdefault(route, _Calls()), asyncio.get_running_loop()
+        turn = loop.create_future()
+        calls.waiting[turn] = None
+        self._admit(route, calls)
+        if turn.done():
+            return True
+        self._waiting[key], timer = turn, loop.call_later(timeout_s, _deny, turn)
         try:
-            await turn
+            return await turn
         except asyncio.CancelledError:
-            if not turn.cancelled():
-                self.release(method)
+            if not turn.cancelled() and turn.result():
+                self.release(route)
             raise
+        finally:
+            timer.cancel()
+            calls.waiting.pop(turn, None)
+            if self._waiting.get(key) is turn:
+                del self._waiting[key]
 
-    def release(self, method: str) -> None:
-        calls = self._calls[method]
+    def withdraw(self, key: str) -> None:
+        """End a call's wait, if it has no turn yet."""
+        if (turn := self._waiting.get(key)) is not None:
+            _deny(turn)
+
+    def release(self, route: Route) -> None:
+        calls = self._calls[route]
         calls.count -= 1
-        self._admit(method, calls)
+        self._admit(route, calls)
 
-    def _admit(self, method: str, calls: _Calls) -> None:
-        while calls.waiting and self._has_room(method, calls.count):
-            if not (turn := calls.waiting.popleft()).cancelled():
+    def _admit(self, route: Route, calls: _Calls) -> None:
+        while calls.waiting and self._has_room(route.method, calls.count):
+            if not (turn := calls.waiting.popitem(last=False)[0]).done():
                 calls.count += 1
-                turn.set_result(None)
+                turn.set_result(True)
         if not calls.count:
-            del self._calls[method]
+            del self._calls[route]
 
     def _has_room(self, method: str, count: int) -> bool:
         if (expected_bytes := self._expected_bytes.get(method)) is None:
             return count < UNANSWERED_ITEM_COUNT
         return count < LEAST_CALL_COUNT or count * expected_bytes < self._limit_bytes
+
+
+def _deny(turn: asyncio.Future[bool]) -> None:
+    if not turn.done():
+        turn.set_result(False)
