@@ -74,11 +74,11 @@ def methods() -> str:
 
 
 def reasons() -> str:
-    """List each error reason with the status code that the coordinator sends for it."""
-    codes = {rule.reason: rule.code.name for rule in RULES}
+    """List each error reason with the status codes that the coordinator sends for it."""
+    codes = {rule.reason: sorted({f"`{r.code.name}`" for r in RULES if r.reason == rule.reason}) for rule in RULES}
     meanings = {name: text.partition(": ")[2].partition(" Example:")[0] for name, text in proto_comments().items()}
     rows = (
-        (f"`{name.removeprefix('ERROR_REASON_')}`", f"`{codes[number]}`", meanings[name])
+        (f"`{name.removeprefix('ERROR_REASON_')}`", " or ".join(codes[number]), meanings[name])
         for name, number in ErrorReason.items()
         if number in codes
     )

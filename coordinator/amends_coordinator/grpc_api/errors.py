@@ -28,6 +28,7 @@ from amends_coordinator.engine.registry.errors import (
     NotStaticError,
     UnknownParticipantError,
 )
+from amends_coordinator.grpc_api.message_budget import NodeOverloadedError
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.connections import NotDescribedError
 from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError, UnknownSagaError
@@ -151,7 +152,7 @@ def _too_many_watchers(error: TooManyWatchersError) -> list[Message]:
     return [quota, *_retry(error)]
 
 
-def _overloaded(error: OverloadedError) -> list[Message]:
+def _overloaded(error: OverloadedError | NodeOverloadedError) -> list[Message]:
     quota, retry = error_details_pb2.QuotaFailure(), error_details_pb2.RetryInfo()
     quota.violations.add(subject=error.setting, description=str(error))
     retry.retry_delay.FromMilliseconds(int(error.retry_delay_s * 1_000) + 1)
@@ -231,6 +232,8 @@ TABLE: Mapping[type[Exception], Rule] = {
     ),
     UnauthenticatedError: Rule(_Code.UNAUTHENTICATED, ErrorReason.ERROR_REASON_UNAUTHENTICATED),
     PermissionDeniedError: Rule(_Code.PERMISSION_DENIED, ErrorReason.ERROR_REASON_PERMISSION_DENIED),
+    # The SDK of version 0.1.0 retries only UNAVAILABLE.
+    NodeOverloadedError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_OVERLOADED, _overloaded),
     OverloadedError: Rule(_Code.RESOURCE_EXHAUSTED, ErrorReason.ERROR_REASON_OVERLOADED, _overloaded),
     KeysUnavailableError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_JWKS_UNAVAILABLE, _retry),
     StoppingError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_STOPPING, _retry, _STOPPING),

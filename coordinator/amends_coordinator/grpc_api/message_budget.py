@@ -10,8 +10,6 @@ import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from amends_coordinator.auth.errors import OverloadedError
-
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
@@ -28,6 +26,12 @@ LONGEST_REQUEST_TURN_S = 1.0
 """A request that waits for its saga delays the others for this long."""
 
 
+class NodeOverloadedError(Exception):
+    """Large requests fill this node's memory. The request changed nothing; retry after `retry_delay_s`."""
+
+    setting, retry_delay_s = "AMENDS_MAX_RUNNING_BYTES", LONGEST_REQUEST_TURN_S
+
+
 class RequestBudget:
     """Admits large requests in order, and refuses them while those in memory total `limit_bytes`."""
 
@@ -38,9 +42,10 @@ class RequestBudget:
 
     @asynccontextmanager
     async def admitted(self, size_bytes: int) -> AsyncGenerator[None]:
-        """Wait for a request's turn. Raises `OverloadedError`."""
+        """Wait for a request's turn. Raises `NodeOverloadedError`."""
         if self._held_bytes >= self._limit_bytes:
-            raise OverloadedError("AMENDS_MAX_RUNNING_BYTES", self._limit_bytes, LONGEST_REQUEST_TURN_S)
+            limit = f"{NodeOverloadedError.setting}={self._limit_bytes}"
+            raise NodeOverloadedError(f"this node reached its limit of {limit} in large requests; retry later")
         self._held_bytes += size_bytes
         try:
             (await self._turns.reserve(size_bytes)).limit(LONGEST_REQUEST_TURN_S)

@@ -133,7 +133,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
     """PERMISSION_DENIED: The caller lacks a role or grant, or a participant's address is not on the allow-list."""
     ERROR_REASON_OVERLOADED: _ErrorReason.ValueType  # 52
-    """RESOURCE_EXHAUSTED: The caller reached the limit in `QuotaFailure`. Retry after the delay in `RetryInfo`."""
+    """RESOURCE_EXHAUSTED: The caller reached the limit in `QuotaFailure`, or with `UNAVAILABLE` the node did. Retry after
+    the delay in `RetryInfo`.
+    """
     ERROR_REASON_JWKS_UNAVAILABLE: _ErrorReason.ValueType  # 53
     """UNAVAILABLE: The coordinator cannot fetch the keys that verify JWTs. Retry after the delay in `RetryInfo`."""
 
@@ -251,7 +253,9 @@ ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 51
 """PERMISSION_DENIED: The caller lacks a role or grant, or a participant's address is not on the allow-list."""
 ERROR_REASON_OVERLOADED: ErrorReason.ValueType  # 52
-"""RESOURCE_EXHAUSTED: The caller reached the limit in `QuotaFailure`. Retry after the delay in `RetryInfo`."""
+"""RESOURCE_EXHAUSTED: The caller reached the limit in `QuotaFailure`, or with `UNAVAILABLE` the node did. Retry after
+the delay in `RetryInfo`.
+"""
 ERROR_REASON_JWKS_UNAVAILABLE: ErrorReason.ValueType  # 53
 """UNAVAILABLE: The coordinator cannot fetch the keys that verify JWTs. Retry after the delay in `RetryInfo`."""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

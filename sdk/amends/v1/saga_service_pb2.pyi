@@ -258,7 +258,7 @@ class StartSagaRequest(_message.Message):
     @_builtins.property
     def wait_timeout(self) -> _duration_pb2.Duration:
         """If set, wait up to this long (at most 60 s) for the saga to end, like `WaitSaga`. Unset: return once the saga is
-        durable. Either way the saga continues if the client disconnects.
+        durable. Either way the saga continues if the client disconnects. A busy node may end a large input's wait early.
         """
 
     @_builtins.property

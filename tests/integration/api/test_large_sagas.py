@@ -12,10 +12,11 @@ import pytest
 from amends import Committed, Compensated, ParticipantServer, Saga, Service
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.auth.errors import OverloadedError
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.grpc_api import message_budget
+from amends_coordinator.grpc_api.errors import status_of
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder
-from amends_coordinator.grpc_api.servicers import reading
+from amends_coordinator.grpc_api.servicers import reading, starting
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.migrate import VERSION_TABLE
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput, UndoRequest
@@ -176,8 +177,9 @@ async def test_large_requests_take_turns_and_are_refused_beyond_a_total(monkeypa
             await finish.wait()
 
     requests = [asyncio.create_task(serve(number)) for number in range(5)]
-    with pytest.raises(OverloadedError, match="AMENDS_MAX_RUNNING_BYTES"):
+    with pytest.raises(message_budget.NodeOverloadedError, match="AMENDS_MAX_RUNNING_BYTES") as refused:
         await asyncio.create_task(serve(5))
+    assert status_of(refused.value).code == grpc.StatusCode.UNAVAILABLE.value[0]  # every released SDK retries it
     assert served == [0, 1]
     finish.set()
     await asyncio.gather(*requests)
@@ -193,6 +195,22 @@ async def test_sdk_sends_a_burst_of_large_starts_that_the_coordinator_would_refu
         ends = await asyncio.gather(*(coordinator.client.run(saga, given) for _ in range(40)))
     assert {type(end) for end in ends} == {Committed}
     assert "reached its limit" not in caplog.text
+
+
+async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(starting, "CAPACITY_BYTES", 1)
+    saga, given = copies(0), ScenarioInput(note=NOTE * 2)
+    async with serving(tmp_path) as coordinator, grpc.aio.insecure_channel(coordinator.address) as channel:
+        handle = await coordinator.client.start(saga, given)
+        version = (await coordinator.client.get(handle.saga_id)).definition_version
+        request = pb.StartSagaRequest(definition_name=saga.name, definition_version=version)
+        request.input.Pack(given)
+        request.wait_timeout.seconds = 60
+        calls = [asyncio.ensure_future(SagaServiceStub(channel).StartSaga(request)) for _ in range(2)]
+        (returned,), (held,) = await asyncio.wait(calls, timeout=30, return_when=asyncio.FIRST_COMPLETED)
+        assert returned.result().started
+        assert returned.result().saga.state == saga_pb2.Saga.STATE_RUNNING
+        held.cancel()
 
 
 async def test_page_loads_few_more_sagas_than_it_returns(tmp_path, monkeypatch):

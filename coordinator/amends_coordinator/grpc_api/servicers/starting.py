@@ -14,6 +14,7 @@ from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.engine.hashing import is_hash_of
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
+from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES
 from amends_coordinator.grpc_api.trace_context import PROPAGATORS
 from amends_coordinator.grpc_api.validation import NAME, Checks, type_name
 from amends_coordinator.ports.engine import StartRequest
@@ -44,6 +45,7 @@ class StartHandler:
         self._definitions = definitions
         self._payload_limit_bytes = payload_limit_bytes
         self._propagators = propagators
+        self._waiting_bytes = 0  # of the large inputs whose starts wait for their sagas
 
     async def start(
         self, request: pb.StartSagaRequest, trace: TraceContext, *, sender: Sender = Sender.SDK
@@ -59,9 +61,16 @@ class StartHandler:
         if wait_s is None:
             write_summary(response.saga, stored, definition)
             return response
-        # The client must learn that the saga is durable, even if waiting fails.
-        with suppress(LedgerUnavailableError):
-            stored = await self._runner.wait(stored.saga.id, timeout_s=wait_s) or stored
+        # A start keeps several copies of its input while it waits. Without room for them, the client uses `WaitSaga`.
+        held_bytes = size if (size := len(stored.saga.input)) > SMALL_BYTES else 0
+        if held_bytes and self._waiting_bytes >= CAPACITY_BYTES:
+            wait_s = 0.0
+        self._waiting_bytes += held_bytes
+        try:
+            with suppress(LedgerUnavailableError):  # the client must still learn that the saga is durable
+                stored = await self._runner.wait(stored.saga.id, timeout_s=wait_s) or stored
+        finally:
+            self._waiting_bytes -= held_bytes
         write_with_dead_letters(response.saga, stored, definition)
         return response
 
