@@ -56,7 +56,7 @@ class ResponseLimiter:
     async def acquire(self, route: Route, key: str, timeout_s: float) -> bool:
         """Wait for a turn, in order. Return False after a timeout or `withdraw`. Safe to cancel."""
         calls, loop = self._calls.setdefault(route, _Calls()), asyncio.get_running_loop()
-        turn = loop.create_future()
+        turn: asyncio.Future[bool] = loop.create_future()
         calls.waiting[turn] = None
         self._admit(route, calls)
         if turn.done():
