@@ -20,7 +20,7 @@ from pydantic import BaseModel, Field
 from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, current_saga, saga_stage, saga_tool
 from storefront.pipeline import cancel_order
-from tests.agents.trees import Call, Node, calls_of
+from tests.agents.trees import LOOPING, Call, Node, calls_of
 
 IDLE_TIMEOUT = timedelta(minutes=10)
 TOOLS = {"repeat": "work", "reject": "work", "raise": "crash", "abort": "cancel_order", "escalate": "exit_loop"}
@@ -165,6 +165,36 @@ class Continuing(Custom):
             await world.may_die()
 
 
+class Looping(Custom):
+    """Gives its child each item in a text, in the state or in its instruction. It may keep its position elsewhere."""
+
+    continues: bool
+
+    async def _run_async_impl(self, ctx):
+        world, child, way = WORLD[-1], self.sub_agents[0], int(self.name[-1]) % 4
+        for item in (f"{self.name}_a", f"{self.name}_b"):
+            if item in world.database:
+                current_saga().keep(*[child.name] * (world.case.resume == "rerun"))
+                continue
+            if way == 0:
+                yield self.event(ctx).model_copy(update={"content": types.ModelContent(item)})
+            elif way == 1:
+                yield self.event(ctx, state_delta={self.name: item})
+            elif way == 2:
+                ctx.session.state[self.name] = item
+            else:
+                child.instruction = item
+            is_paused = False
+            async for event in child.run_async(ctx):
+                yield event
+                is_paused |= bool(event.long_running_tool_ids)
+                is_paused &= not (event.author == child.name and event.actions.end_of_agent and not event.content)
+            if is_paused:
+                return
+            world.database |= {item} if self.continues else set()
+            await world.may_die()
+
+
 class Model(BaseLlm):
     model: str = "scripted"
     world: Any
@@ -295,6 +325,8 @@ def build(world, node, client):
     if node.kind == "loop":
         children += [model_agent(world, Node("model", f"{node.name}_exit"), exit_at=node.iterations)] * node.exits
         return LoopAgent(name=node.name, sub_agents=children, max_iterations=5 if node.exits else node.iterations)
+    if node.kind in LOOPING:
+        return Looping(name=node.name, sub_agents=children, continues=node.kind == "resuming")
     if node.kind == "holding":
         return Custom(name=node.name, held=children)
     custom = {"custom": Custom, "choosing": Choosing, "routing": Routing, "continuing": Continuing}

@@ -1,45 +1,55 @@
 """The sequence stores an event while ADK's runner stores those of a parallel agent."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 from google.adk.errors import StaleSessionError
 from google.adk.events import Event
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 
-from amends.adk._append import append_event
+from amends.adk._append import append_event, serialize_appends
 
 IDS = {"app_name": "app", "user_id": "u", "session_id": "s"}
 
 
 class SlowToReturn(SqliteSessionService):
-    """Lets the runner write between the commit of the sequence's event and the update of its session."""
+    """Calls `during` between a commit and the update of the session."""
 
     during = None
 
     async def append_event(self, session, event):
         stored = await super().append_event(session.model_copy(), event)
-        if event.author == "sequence" and self.during:
-            await asyncio.create_task(self.during())
+        if during := vars(self).pop("during", None):
+            during()
+            await self.get_session(**IDS)
         session.last_update_time = event.timestamp
         return stored
 
 
-async def test_write_of_the_runner_is_not_taken_for_a_conflict(tmp_path):
-    service = SlowToReturn(str(tmp_path / "sessions.db"))
+@pytest.fixture
+def service(tmp_path):
+    serialize_appends(service := SlowToReturn(str(tmp_path / "sessions.db")))
+    return service
+
+
+async def test_concurrent_writes_are_no_conflict(service):
+    session, events = await service.create_session(**IDS), [Event(author=f"a{number}") for number in range(8)]
+    await asyncio.gather(*(service.append_event(session=session, event=each) for each in events))
+    assert len((await service.get_session(**IDS)).events) == len(events)
+
+
+async def test_cancelled_write_leaves_the_session_usable(service):
     session = await service.create_session(**IDS)
-    service.during = lambda: service.append_event(session, Event(author="beside"))
-    await append_event(SimpleNamespace(session_service=service, session=session), Event(author="sequence"))
+    write = asyncio.create_task(append_event(service, session, Event(author="sequence")))
+    service.during = write.cancel
+    with pytest.raises(asyncio.CancelledError):
+        await write
     await service.append_event(session, Event(author="next"))
-    assert [each.author for each in (await service.get_session(**IDS)).events] == ["sequence", "beside", "next"]
+    assert [each.author for each in (await service.get_session(**IDS)).events] == ["sequence", "next"]
 
 
-async def test_write_of_another_process_is_still_a_conflict(tmp_path):
-    service = SqliteSessionService(str(tmp_path / "sessions.db"))
+async def test_write_of_another_process_is_still_a_conflict(service):
     session = await service.create_session(**IDS)
     await service.append_event(await service.get_session(**IDS), Event(author="other"))
     with pytest.raises(StaleSessionError):
-        await append_event(SimpleNamespace(session_service=service, session=session), Event(author="sequence"))
-    with pytest.raises(StaleSessionError):
-        await service.append_event(session, Event(author="next"))
+        await append_event(service, session, Event(author="sequence"))

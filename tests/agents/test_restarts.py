@@ -360,3 +360,24 @@ async def test_nested_sequence_cannot_be_stricter_than_the_outer_one(chat):
     status, reason = await chat.start(chat.sequence(chat.sequence(buying("a"), name="inner", resume="rerun")))
     assert (status, effects) == ("compensated", [])
     assert 'set resume="rerun" on the outer' in reason
+
+
+@rehearsed
+async def test_parallel_sequences_each_find_their_recorded_results(chat):
+    database = set()
+
+    def buyer(name):
+        async def code(state):
+            if name not in database:
+                await buy(name)
+                database.add(name)
+                if len(database) == 2:
+                    chat.kill()
+                await asyncio.Event().wait()
+            yield {name: True}
+
+        return chat.sequence(Coded(name=name, code=code), name=f"{name}_order")
+
+    await chat.start(ParallelAgent(name="both", sub_agents=[buyer("tea"), buyer("cup")]), True)
+    await chat.resume()
+    assert (chat.values("saga_status")[-2:], sorted(effects)) == (["committed"] * 2, ["cup", "tea"])

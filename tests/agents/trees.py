@@ -11,6 +11,8 @@ FAILURES = ("raise", "reject", "swallowed", "model_error", "abort", "escalate", 
 CONTAINERS = ("sequential", "parallel", "loop", "sequence", "custom", "holding")
 RESTARTING = ("choosing", "routing", "continuing")
 """Custom agents that act before they run their children. `apps.py` describes them."""
+LOOPING = ("repeating", "resuming")
+"""Custom agents that run one child for each of two items, from the top or from where they stopped."""
 DELEGATES = ("agent_tool", "single_turn", "task")
 PLACES = ("root", "root", "sequential", "parallel", "loop", "workflow", "workflow", "transfer")
 
@@ -27,8 +29,8 @@ class Call:
 @dataclass
 class Node:
     kind: str
-    """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage), or one of `CONTAINERS`
-    and `RESTARTING`."""
+    """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage), or one of `CONTAINERS`,
+    `RESTARTING` and `LOOPING`."""
     name: str
     children: list["Node"] = field(default_factory=list)
     turns: list[list[Call]] = field(default_factory=list)
@@ -69,7 +71,7 @@ class Generator:
         kind = self.random.choice(
             ["model"] * 4
             + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable)]
-            + list(RESTARTING) * (depth > 0 and not looped and not delegated)
+            + [*RESTARTING, *LOOPING] * (depth > 0 and not looped and not delegated)
             + list(CONTAINERS) * (depth > 0)
         )
         if kind == "model":
@@ -77,6 +79,8 @@ class Generator:
         node = Node(kind, self.name(kind))
         if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
             node.iterations, node.exits = 2, not looped and self.random.random() < 0.5
+        if kind in LOOPING:
+            node.iterations, node.children = 2, [self.model(depth - 1, True, delegated, transfers=False)]
         if kind in (*CONTAINERS, *RESTARTING):
             looped |= kind == "loop"
             node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]

@@ -2,38 +2,42 @@
 
 from __future__ import annotations
 
-import time
+import asyncio
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
-from google.adk.errors import StaleSessionError
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 
 if TYPE_CHECKING:
-    from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
+    from google.adk.sessions import BaseSessionService, Session
 
-MAX_ATTEMPTS = 20
+
+class _Serialized:
+    """Replaces a service's `append_event`, and lets one write at a time use each `Session` object."""
+
+    def __init__(self, service: BaseSessionService) -> None:
+        self._append, self._locks = service.append_event, WeakValueDictionary[int, asyncio.Lock]()
+
+    async def __call__(self, session: Session, event: Event) -> Event:
+        async with self._locks.setdefault(id(session), asyncio.Lock()):
+            return await self._append(session, event)
 
 
-async def append_event(ctx: InvocationContext, event: Event) -> None:
-    """Append an event without making the runner's own write fail.
+def serialize_appends(service: BaseSessionService) -> None:
+    """Give a `SqliteSessionService` the lock that `DatabaseSessionService` has.
 
-    `SqliteSessionService` has no lock. It moves a session's `last_update_time` only after its commit, and takes a write
-    in between for another process's. So the time moves first here, and this write is the one that loses and retries.
+    It moves a session's `last_update_time` only after its commit, and takes a write in between for another process's.
     """
-    service, session = ctx.session_service, ctx.session
-    if not isinstance(service, SqliteSessionService):
-        await service.append_event(session, event)
-        return
-    for attempts_left in reversed(range(MAX_ATTEMPTS)):
-        copy, before = session.model_copy(update={"events": [], "state": {}}), session.last_update_time
-        session.last_update_time = event.timestamp = max(time.time(), before)
-        try:
-            await service.append_event(copy, event)
-        except Exception as error:
-            if session.last_update_time == event.timestamp:
-                session.last_update_time = before
-            if not (attempts_left and isinstance(error, StaleSessionError)):
-                raise
-        else:
-            return
+    if isinstance(service, SqliteSessionService) and not isinstance(vars(service).get("append_event"), _Serialized):
+        vars(service)["append_event"] = _Serialized(service)
+
+
+async def append_event(service: BaseSessionService, session: Session, event: Event) -> None:
+    """Finish the write even if the caller is cancelled. A session that misses its own commit is stale for good."""
+    write = asyncio.create_task(service.append_event(session, event), name="amends-adk-append")
+    try:
+        await asyncio.shield(write)
+    except asyncio.CancelledError:
+        await asyncio.gather(write, return_exceptions=True)
+        raise

@@ -15,7 +15,7 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.adk.events import Event
 
 from amends.adk._append import append_event
-from amends.adk._history import DROPPED, OWN_STEPS, PATH, RECEIVED, ancestors
+from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, ancestors
 from amends.adk._restarts import Path, is_custom, path_of
 from amends.adk._run import DELEGATE, Requester
 from amends.adk._steps import call_of
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("amends.adk")
 
+_USE_RERUN = 'use SagaSequence(resume="rerun"), and claim finished work with current_saga().keep()'
 _OWNER: ContextVar[tuple[BaseAgent | None, EventActions | None]] = ContextVar("amends_adk_owner", default=(None, None))
 """The agent whose own code or `before_agent_callback` is running, or the actions of an `after_agent_callback`."""
 _RUNNING: ContextVar[tuple[BaseAgent, ...]] = ContextVar("amends_adk_running", default=())
@@ -60,6 +61,8 @@ def _path(agents: tuple[BaseAgent, ...]) -> Path:
 
 def agent_reached(run: Run, agent: BaseAgent) -> None:
     run.restarts.paths[agent.name] = _path((*_callers(run, agent), agent))
+    if is_custom(agent) and run.ctx.is_resumable:
+        run.restarts.inputs.start(agent.name, run.ctx.session)
 
 
 def agent_started(run: Run, agent: BaseAgent) -> None:
@@ -101,6 +104,7 @@ def step_requested(run: Run, name: str) -> None:
 def step_claimed(run: Run, name: str) -> None:
     """Note a step whose outcome the running code has received, or a step or a sub-agent that it keeps."""
     if name not in run.requested and name not in run.steps.inherited:
+        run.restarts.kept.add(name)
         run.saga.keep(*run.restarts.steps_of(name))
         return
     run.restarts.keep(name)
@@ -141,14 +145,21 @@ async def _store(run: Run, metadata: dict[str, Any]) -> None:
             invocation_id=ctx.invocation_id, author=run.sequence.name, branch=branch, custom_metadata=metadata
         )
         run.known.add(event.id)
-        await append_event(ctx, event)
+        await append_event(ctx.session_service, ctx.session, event)
         hide_records(run)
 
 
 def hide_records(run: Run) -> None:
-    """Remove the events of `_store` from this run's copy of the session. Agents look at its last event."""
-    events = run.ctx.session.events
-    events[:] = [each for each in events if {RECEIVED, DROPPED}.isdisjoint(each.custom_metadata or {})]
+    """Remove the events of `_store` from this run's copy of the session. Agents look at its last event.
+
+    Those of a parallel sequence stay, because it may have yet to read them.
+    """
+    events, own = run.ctx.session.events, (run.sequence.name, run.whole.first.branch)
+    events[:] = [
+        each
+        for each in events
+        if (each.author, each.branch) != own or {RECEIVED, DROPPED}.isdisjoint(each.custom_metadata or {})
+    ]
 
 
 async def judge_skipped(run: Run, event: Event | None) -> None:
@@ -164,8 +175,7 @@ async def judge_skipped(run: Run, event: Event | None) -> None:
         warn(run, f"keeps steps that restarted code did not request again: {', '.join(skipped)}")
 
 
-def warn(run: Run, problem: str) -> None:
-    advice = 'use SagaSequence(resume="rerun"), and claim finished work with current_saga().keep()'
+def warn(run: Run, problem: str, advice: str = _USE_RERUN) -> None:
     log.warning("saga %s %s; %s", run.steps.saga.saga_id, problem, advice)
 
 
@@ -173,7 +183,7 @@ def record_steps(run: Run, event: Event) -> None:
     """List the steps that this event completes. A custom agent completes them with a change of state."""
     if event.partial:
         return
-    run.restarts.observe(event)
+    _record_inputs(run, event)
     actions, paths = event.actions, run.restarts.paths
     if event.author in paths and run.sequence.find_agent(event.author) is None:
         event.custom_metadata = {**(event.custom_metadata or {}), PATH: paths[event.author]}
@@ -191,6 +201,14 @@ def record_steps(run: Run, event: Event) -> None:
         ):
             _add(actions, name, agent)
             del run.unrecorded[name]
+
+
+def _record_inputs(run: Run, event: Event) -> None:
+    inputs, path = run.restarts.inputs, dict(run.restarts.paths.get(event.author, ()))
+    if path.get(event.author):
+        inputs.observe(event)
+    if begun := {name: inputs.unrecorded.pop(name) for name in path if name in inputs.unrecorded}:
+        event.custom_metadata = {**(event.custom_metadata or {}), INPUTS: begun}
 
 
 def _owner(requester: Requester, event: Event) -> BaseAgent | None:

@@ -10,7 +10,7 @@ The skipped steps are judged before the session records that their code has fini
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from google.adk.agents.llm_agent import LlmAgent
 from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 
-from amends.adk._history import DROPPED, OWN_STEPS, PATH, RECEIVED, STEP, ancestors, descendants, text_of
+from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, STEP, ancestors, descendants, text_of
+from amends.adk._inputs import Digests, Inputs
 from amends.adk._steps import call_digest, call_of
-from amends.adk._values import canonical
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -70,11 +70,14 @@ class Restarts:
     Attributes:
         paths: By agent. An agent outside `sub_agents` is added when it runs, or from its events.
         received: The steps whose result has reached the user's code in an earlier run.
+        kept: The sub-agents that this run has claimed with `keep`.
     """
 
     def __init__(self) -> None:
         self.paths: dict[str, Path] = {}
         self.received: set[str] = set()
+        self.kept: set[str] = set()
+        self.inputs = Inputs()
         self._dropped: dict[str, list[str]] = {}
         """The steps that each custom agent had skipped when it last returned."""
         self._steps: list[str] = []
@@ -84,10 +87,8 @@ class Restarts:
         """The number of the first event of each built-in agent's unfinished turn."""
         self._to_continue: set[str] = set()
         """The built-in agents that ADK has not ended, and that this run has not reached."""
-        self._written: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        """The state that each custom agent has written."""
-        self._inputs: dict[_Choice, dict[str, str]] = {}
-        """What a custom agent had written when a sub-agent's turn began."""
+        self._turns: dict[str, dict[int, Digests]] = {}
+        """The input of each recorded turn, by agent and number."""
         self._entries: Counter[str] = Counter()
         self._requested: list[tuple[_Choice, str]] = []
 
@@ -128,13 +129,14 @@ class Restarts:
     def _track(self, event: Event, position: int, path: Path) -> None:
         """Count an event of an earlier run in the turns of the agents that lead to its author."""
         author, actions = event.author, event.actions
-        for by, child in _pairs(path):
-            self._inputs.setdefault(_Choice(by, child, self._ends[child]), dict(self._written[by]))
-        if not dict(path).get(author, True):
+        for name, digests in (event.custom_metadata or {}).get(INPUTS, {}).items():
+            self._turns.setdefault(name, {}).setdefault(self._ends[name], digests)
+        if dict(path).get(author):
+            self.inputs.load(event)
+        elif author in dict(path):
             self._unfinished.setdefault(author, position)
             self._to_continue.add(author)
         self._to_continue -= {author} if actions.end_of_agent else set()
-        self.observe(event)
         is_last = STEP in (event.custom_metadata or {}) or (text_of(event) and not event.get_function_calls())
         if actions.end_of_agent or is_last:
             self._unfinished.pop(author, None)
@@ -145,14 +147,9 @@ class Restarts:
             for name in below:
                 del self._ends[name]
                 self._unfinished.pop(name, None)
-            self._inputs = {choice: each for choice, each in self._inputs.items() if choice.child not in below}
+                self._turns.pop(name, None)
             for each in self._earlier.values():
                 each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
-
-    def observe(self, event: Event) -> None:
-        if dict(self.paths.get(event.author, ())).get(event.author):
-            changes = (each for each in event.actions.state_delta.items() if each[0] != OWN_STEPS)
-            self._written[event.author] |= {key: canonical(value) for key, value in changes if key[:5] != "temp:"}
 
     def close(self, event: Event | None) -> tuple[list[str], str]:
         """Settle the choices that no resume repeats after this event. None stands for the commit.
@@ -179,40 +176,35 @@ class Restarts:
                     reason = f"{by} started again and left {child} unfinished"
         return skipped, reason and f"{reason}. It skipped: {', '.join(skipped)}"
 
+    def custom_callers(self, agent: str) -> list[str]:
+        """Return the custom agents that lead to an agent, outermost first."""
+        return [name for name, custom in self.paths.get(agent, ())[:-1] if custom]
+
     def is_on_the_way(self, agent: str) -> bool:
         """Return whether an agent's parent has yet to reach another sub-agent that it left unfinished."""
         by, paths = self._next_turn(agent).by, (dict(self.paths[name]) for name in self._to_continue)
         return any(by in path and agent not in path for path in paths)
 
-    def has_new_input(self, agent: str) -> bool:
-        """Return whether a custom agent has changed the state since the finished turn that this one would repeat."""
-        choice = self._next_turn(agent)
-        return (
-            choice.turn < self._ends[agent]
-            and self._inputs.get(choice, self._written[choice.by]) != self._written[choice.by]
-        )
+    def turns_of(self, agent: str) -> tuple[dict[int, Digests], int]:
+        """Return the inputs of an agent's recorded turns, and how many finished ones this run has not reached.
 
-    def may_be_later_turn(self, agent: str) -> bool:
-        """Return whether a custom agent is about to repeat the first of several turns of a sub-agent."""
-        choice = self._next_turn(agent)
-        return choice.turn == 0 and choice._replace(turn=1) in self._inputs
+        The turns are numbered from the next one, so those that this run has passed are negative.
+        """
+        entries = self._entries[agent]
+        turns = {number - entries: each for number, each in self._turns.get(agent, {}).items()}
+        return turns, self._ends[agent] - entries
 
-    def pass_finished_turns(self, agent: str) -> None:
-        self._entries[agent] = self._ends[agent]
+    def pass_turns(self, agent: str, count: int) -> None:
+        """Leave finished turns unclaimed."""
+        self._entries[agent] = max(self._entries[agent], min(self._entries[agent] + count, self._ends[agent]))
 
     def _next_turn(self, agent: str) -> _Choice:
         by = next((by for by, child in _pairs(self.paths[agent]) if child == agent), "")
         return _Choice(by, agent, self._entries[agent])
 
-    def enter(self, agent: str, *, is_repeat: bool) -> str:
-        """Note that an agent starts. Return a reason if its parent comes back to it from another branch.
-
-        `is_repeat` says that a finished turn is skipped or an unfinished one continues.
-        """
+    def enter(self, agent: str) -> str:
+        """Note that an agent starts. Return a reason if its parent comes back to it from another branch."""
         choice = self._next_turn(agent)
-        if not is_repeat:
-            self.pass_finished_turns(agent)
-            choice = self._next_turn(agent)
         self._entries[agent] += 1
         if choice.turn >= self._ends[agent]:
             self._to_continue.discard(agent)

@@ -17,7 +17,7 @@ from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDepr
 from google.adk.events import EventActions
 from google.genai import types
 
-from amends.adk._history import USER, ancestors, descendants, tool_calls
+from amends.adk._history import USER, ancestors, descendants, text_of, tool_calls
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -149,9 +149,22 @@ def move_to_end(events: list[Event], event: Event) -> None:
     events[:] = [*(each for each in events if each is not event), event]
 
 
-def expose_call(events: list[Event], calls: list[ToolCall], agent: str) -> None:
-    """Move an agent's interrupted call past the state changes that a restarted custom agent has added since."""
-    last = next((each for each in reversed(events) if each.content), None)
+def hide_repeated_texts(events: list[Event], invocation: str, agent: str, callers: Sequence[str]) -> None:
+    """Hide the texts that restarted custom `callers` have repeated inside an agent's turn. They hide calls from ADK."""
+    said, is_inside = set[str](), False
+    for event in [each for each in events if each.invocation_id == invocation]:
+        if event.author == agent:
+            is_inside = not event.actions.end_of_agent
+        elif event.author in callers and (text := text_of(event)) and not event.get_function_calls():
+            if not is_inside:
+                said.add(text)
+            elif text in said and event.actions == EventActions():
+                events[:] = [each for each in events if each is not event]
+
+
+def expose_call(events: list[Event], calls: list[ToolCall], agent: str, callers: Sequence[str]) -> None:
+    """Move an agent's interrupted call past the events that its restarted custom `callers` have added since."""
+    last = next((each for each in reversed(events) if each.content and each.author not in callers), None)
     if (
         last
         and last.author == agent

@@ -27,6 +27,7 @@ from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
 from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
+from amends.adk._append import serialize_appends
 from amends.adk._arguments import InvalidInputError, problems_in
 from amends.adk._history import (
     CLOSED,
@@ -207,6 +208,7 @@ class SagaSequence(BaseAgent):
             yield self._end(ctx, {})
 
     async def _run_saga(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
+        serialize_appends(ctx.session_service)
         await load_invocation(ctx)
         place, given = Place(self, ctx), self.coordinator
         if (record := place.enter()) and record.ended:

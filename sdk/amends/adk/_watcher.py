@@ -32,13 +32,13 @@ from amends.adk._own_steps import (
     is_attached,
     model_called,
     record_return,
-    warn,
 )
 from amends.adk._restarts import is_custom
-from amends.adk._resume import expose_call, is_loop, progress_in, restore_input
+from amends.adk._resume import expose_call, hide_repeated_texts, is_loop, progress_in, restore_input
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
+from amends.adk._turns import match_turn
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -71,9 +71,10 @@ class Watcher(BasePlugin):
             key = (callback_context.invocation_id, callback_context.branch, agent.name)
             run.turns[key] = Turn(agent, callback_context)
             agent_started(run, agent)
-            is_chosen = any(map(is_custom, ancestors(agent))) or agent.name in run.adopted
-            if run.ctx.is_resumable and isinstance(agent, LlmAgent) and is_chosen:
-                expose_call(run.ctx.session.events, run.history.calls(), agent.name)
+            callers = run.restarts.custom_callers(agent.name)
+            if run.ctx.is_resumable and isinstance(agent, LlmAgent) and callers:
+                hide_repeated_texts(run.ctx.session.events, run.ctx.invocation_id, agent.name, callers)
+                expose_call(run.ctx.session.events, run.history.calls(), agent.name, callers)
         elif marker is SKIP:
             _exit_loop(run, agent, callback_context)
         return marker
@@ -237,21 +238,15 @@ def _is_in_loop(agent: BaseAgent) -> bool:
 async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
     """Match an agent's start with a turn of an earlier run. Return as `_hold` does."""
     agent_reached(run, agent)
-    # Earlier releases ran a finished agent again, and custom agents may rely on that. They had no stages.
-    may_run_again = not run.is_strict and not any(hasattr(each, "action") for each in descendants([agent]))
-    may_run_again = may_run_again and not run.restarts.is_on_the_way(agent.name)
-    is_new = may_run_again and run.restarts.has_new_input(agent.name)
-    if not is_attached(run, agent) and agent.name not in run.adopted:
+    is_adopted = not is_attached(run, agent) and agent.name not in run.adopted
+    if is_adopted:
         _adopt(run, agent)
-        is_new |= may_run_again
-    for each in descendants([agent]) if is_new else ():
-        if run.progress.ends[each.name] > 0 and (each is agent or agent.name not in run.progress.states):
-            del run.progress.ends[each.name]
-            run.ctx.end_of_agents.pop(each.name, None)
-    marker = _hold(run, agent, context)
-    if marker is SKIP and may_run_again and run.restarts.may_be_later_turn(agent.name):
-        warn(run, f"assumes that the parent of {agent.name} repeats its turns from the first, and skips finished ones")
-    if (reason := run.restarts.enter(agent.name, is_repeat=not is_new)) and not run.is_strict:
+    is_skipped, reason = match_turn(run, agent, is_adopted=is_adopted)
+    marker = SKIP if is_skipped else _hold(run, agent, context)
+    if marker is not None:
+        run.restarts.inputs.unrecorded.pop(agent.name, None)
+    detour = run.restarts.enter(agent.name)
+    if reason := reason or ("" if run.is_strict else detour):
         await run.fail(reason)
         return SKIP
     return marker

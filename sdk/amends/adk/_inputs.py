@@ -1,0 +1,108 @@
+"""Describes what custom agents give a sub-agent, so that a resume can tell its turns apart.
+
+An input maps each state key that those agents wrote, their texts since the sub-agent's previous turn, and the
+instructions to a digest. The first event of a turn stores it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from amends.adk._history import OWN_STEPS, RESTORED, TEMPORARY, descendants, text_of
+from amends.adk._steps import digest
+from amends.adk._values import canonical
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.events import Event
+    from google.adk.sessions import Session
+
+Digests = dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    whole: Digests
+    given: Digests
+    """The part that this run has produced. The rest is state that an earlier run wrote."""
+
+    def fits(self, recorded: Digests | None) -> bool:
+        """Return whether a recorded turn got everything that this run has given."""
+        return recorded is not None and self.given.items() <= recorded.items()
+
+
+class Inputs:
+    """What each custom agent has written and said.
+
+    Attributes:
+        unrecorded: The inputs of the turns that have no event yet, by agent.
+    """
+
+    def __init__(self) -> None:
+        self.unrecorded: dict[str, Digests] = {}
+        self._earlier: defaultdict[str, Digests] = defaultdict(dict)
+        self._written: defaultdict[str, Digests] = defaultdict(dict)
+        self._texts: defaultdict[str, list[str]] = defaultdict(list)
+        self._heard: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        """How many of a custom agent's texts came before each sub-agent's latest turn."""
+        self._initial: dict[str, Digests] = {}
+        """The state when this run first reached a custom agent."""
+
+    def load(self, event: Event) -> None:
+        """Read a custom agent's event of an earlier run."""
+        self._earlier[event.author] |= _changes(event)
+
+    def observe(self, event: Event) -> None:
+        """Read a custom agent's event of this run."""
+        self._written[event.author] |= _changes(event)
+        self._texts[event.author] += filter(None, [text_of(event)])
+
+    def start(self, agent: str, session: Session) -> None:
+        """Note that a custom agent starts."""
+        self._texts[agent], self._heard[agent] = [], {}
+        if agent not in self._initial:
+            self._initial[agent] = {key: _digest(value) for key, value in session.state.items()}
+
+    def take(self, agent: BaseAgent, callers: Sequence[str], session: Session) -> Input:
+        """Return the input of the turn that starts now. `callers` are the custom agents above it, outermost first."""
+        earlier, given, texts = Digests(), Digests(), list[str]()
+        for name in callers:
+            earlier |= self._earlier[name]
+            given |= self._written[name]
+            texts += self._texts[name][self._heard[name].get(agent.name, 0) :]
+            self._heard[name][agent.name] = len(self._texts[name])
+        given |= _without_event(session, self._initial.get(callers[0], {}), callers)
+        given |= {"text": digest(*texts)} if texts else {}
+        instructions = (getattr(each, "instruction", None) for each in descendants([agent]))
+        given["instruction"] = digest(*(each for each in instructions if isinstance(each, str)))
+        return Input(earlier | given, given)
+
+
+def _changes(event: Event) -> Digests:
+    others = {OWN_STEPS, *(event.custom_metadata or {}).get(RESTORED, ())}
+    changes = event.actions.state_delta.items()
+    return {f"state:{key}": _digest(value) for key, value in changes if key not in others and key[:5] != "temp:"}
+
+
+def _without_event(session: Session, initial: Mapping[str, str], callers: Sequence[str]) -> Digests:
+    """Return the state changes that no event holds: direct assignments, and the `temp:` keys of `callers`."""
+    stored = {key: value for each in session.events for key, value in each.actions.state_delta.items()}
+    events = (each for each in session.events if each.author not in callers)
+    foreign = {key for each in events for key in (each.custom_metadata or {}).get(TEMPORARY, ())}
+    current = {key: _digest(value) for key, value in session.state.items() if key not in foreign}
+    return {
+        f"state:{key}": value
+        for key, value in current.items()
+        if value != initial.get(key) and not (key in stored and value == _digest(stored[key]))
+    }
+
+
+def _digest(value: object) -> str:
+    try:
+        return digest(canonical(value))
+    except Exception:  # noqa: BLE001 - an in-memory session can hold any object
+        return digest(type(value).__qualname__)
