@@ -109,8 +109,6 @@ class Custom(BaseAgent):
         return Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)
 
     async def _run_async_impl(self, ctx):
-        if self.held and WORLD[-1].counts["kills"] and WORLD[-1].case.resume is True:
-            WORLD[-1].excuses.add("another choice after a crash")  # Finished models run again.
         for agent in self.held or self.sub_agents:
             async for event in agent.run_async(ctx):
                 yield event

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 _ADVICE = "yield an agent_state after each turn of a loop that continues midway"
 
 
-def match_turn(run: Run, agent: BaseAgent, *, is_adopted: bool) -> tuple[bool, str]:
-    """Pass the finished turns before the one that starts now. `is_adopted` marks a first start outside `sub_agents`.
+def match_turn(run: Run, agent: BaseAgent) -> tuple[bool, str]:
+    """Pass the finished turns before the one that starts now.
 
     Returns:
         Whether that turn is finished, and a reason to roll back if it can neither run nor be skipped.
@@ -38,10 +38,7 @@ def match_turn(run: Run, agent: BaseAgent, *, is_adopted: bool) -> tuple[bool, s
         finished = restarts.turns_of(name)[1]
     if finished <= 0:
         return False, ""
-    if is_adopted and _may_run_again(run, agent) and not restarts.is_on_the_way(name):
-        number: int | None = finished
-    else:
-        number = _find(run, agent, given, finished, is_waiting=is_waiting)
+    number = _find(run, agent, given, finished, is_waiting=is_waiting)
     if number is None:
         return False, f"{callers[-1]} started again and gave {name} other input than in its finished turns: {_ADVICE}"
     restarts.pass_turns(name, number)

@@ -238,10 +238,9 @@ def _is_in_loop(agent: BaseAgent) -> bool:
 async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
     """Match an agent's start with a turn of an earlier run. Return as `_hold` does."""
     agent_reached(run, agent)
-    is_adopted = not is_attached(run, agent) and agent.name not in run.adopted
-    if is_adopted:
+    if not is_attached(run, agent) and agent.name not in run.adopted:
         _adopt(run, agent)
-    is_skipped, reason = match_turn(run, agent, is_adopted=is_adopted)
+    is_skipped, reason = match_turn(run, agent)
     marker = SKIP if is_skipped else _hold(run, agent, context)
     if marker is not None:
         run.restarts.inputs.unrecorded.pop(agent.name, None)
