@@ -45,8 +45,8 @@ class ForEach(BaseAgent):
             self.current.append(item)
             if fields := self.give(ctx, item):
                 yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, **fields)
-            for agent in self.sub_agents:
-                async for event in agent.run_async(ctx):
+            for child in self.sub_agents:
+                async for event in child.run_async(ctx):
                     yield event
                     if event.long_running_tool_ids:
                         return

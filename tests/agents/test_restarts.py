@@ -380,4 +380,4 @@ async def test_parallel_sequences_each_find_their_recorded_results(chat):
 
     await chat.start(ParallelAgent(name="both", sub_agents=[buyer("tea"), buyer("cup")]), True)
     await chat.resume()
-    assert (chat.values("saga_status")[-2:], sorted(effects)) == (["committed"] * 2, ["cup", "tea"])
+    assert (chat.values("saga_status").count("committed"), sorted(effects)) == (2, ["cup", "tea"])
