@@ -59,13 +59,18 @@ class Causes:
             return True
         lost = max((fault.count for fault in faults), default=0) + (step.behavior == "fail") + (step.codes == "removed")
         lost += self._restart_count(step)
-        has_one_chance = step.at_most_once or step.window_s or step.conflicts
+        has_one_chance = step.at_most_once or step.window_s or step.conflicts or self._outlives_service_window(step)
         has_small_budget = step.retry or step.form == "poll"
         return (
             lost > 3
             or bool(lost and (has_one_chance or has_small_budget))
             or bool(self.is_interrupted and has_one_chance)
         )
+
+    def _outlives_service_window(self, step):
+        """The "upgraded" service declares an idempotency window of one day, which only a clock step can end."""
+        ahead_s = sum(each.amount_s for each in self._scenario.incidents if each.kind == "clock_step")
+        return step.guard == "upgraded" and ahead_s >= 86_400
 
     def can_expire(self, step):
         """Whether an effect's timeout can end while its client waits for the coordinator."""

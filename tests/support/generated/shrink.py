@@ -15,7 +15,7 @@ def shrink(scenario, fails):
     """Simplify a scenario while `fails` stays true, until no single change keeps it so or `LIMIT_S` has passed."""
     position, trials, last_change, end_s = 0, 0, 0, time.monotonic() + LIMIT_S
     while time.monotonic() < end_s:
-        candidates = [each for each in _simpler(scenario) if each.sagas and all(saga.steps for saga in each.sagas)]
+        candidates = [each for each in _simpler(scenario) if _is_valid(each)]
         if trials - last_change >= len(candidates):
             break
         position %= len(candidates)
@@ -25,6 +25,13 @@ def shrink(scenario, fails):
         else:
             position += 1
     return scenario
+
+
+def _is_valid(scenario):
+    """A step whose participant lacks its service would fail for a reason of its own."""
+    steps = [step for saga in scenario.sagas for step in saga.steps]
+    is_served = all(step.guard in model.PARTICIPANTS[step.participant] for step in steps)
+    return is_served and scenario.sagas and all(saga.steps for saga in scenario.sagas)
 
 
 def _simpler(value):
