@@ -169,7 +169,7 @@ class Looping(Custom):
     continues: bool
 
     async def _run_async_impl(self, ctx):
-        world, child, way = WORLD[-1], self.sub_agents[0], int(self.name[-1]) % 4
+        world, child, way = WORLD[-1], self.sub_agents[0], int(self.name[-1]) % 5
         for item in (f"{self.name}_a", f"{self.name}_b"):
             if item in world.database:
                 current_saga().keep(*[child.name] * (world.case.resume == "rerun"))
@@ -181,7 +181,7 @@ class Looping(Custom):
             elif way == 2:
                 ctx.session.state[self.name] = item
             else:
-                child.instruction = item
+                child.instruction = item if way == 3 else lambda context, item=item: item
             is_paused = False
             async for event in child.run_async(ctx):
                 yield event

@@ -11,10 +11,11 @@ from google.genai import types
 
 from amends.adk import current_saga, saga_stage, saga_tool
 from tests.agents.chat import Job, Model, agent, effects, hooks, rehearsed, work
-from tests.agents.test_restarts import FORMS, Coded
+from tests.agents.test_restarts import FORMS, Coded, buy
 from tests.agents.test_stages import COMMITTED
 
 WAYS = ["text", "state", "temp", "direct", "instruction"]
+PROMPTS = ["function", "agent callback", "model callback", "edited message"]
 
 
 class Worker(Model):
@@ -66,6 +67,27 @@ class ForEach(BaseAgent):
         return {"actions": EventActions(state_delta={key: item})} if key else text
 
 
+def prompting(way, current):
+    """Return the options of a model that reads its item from a variable."""
+
+    def set_item(callback_context):
+        callback_context.state["item"] = current[-1]
+
+    async def instruct(context, request):
+        request.append_instructions([f"Buy {current[-1]}."])
+
+    def edit(llm_request, callback_context):
+        if not (part := llm_request.contents[0].parts[0]).text.endswith("."):
+            part.text += f" Buy {current[-1]}."
+
+    return {
+        "function": {"instruction": lambda context: f"Buy {current[-1]}."},
+        "agent callback": {"instruction": "Buy {item}.", "before_agent_callback": set_item},
+        "model callback": {"before_model_callback": instruct},
+        "edited message": {"before_model_callback": edit},
+    }.get(way, {})
+
+
 async def run_loop(chat, way, stop, child="model", *, resume=True, midway=True):
     current, asks = [], stop == "pause"
 
@@ -76,7 +98,9 @@ async def run_loop(chat, way, stop, child="model", *, resume=True, midway=True):
         worker = saga_stage(work, request=lambda state: Job(state["item"]), name="worker", require_confirmation=asks)
     else:
         tool = saga_tool(work, repeatable=True, require_confirmation=asks and child != "with approver")
-        worker = LlmAgent(name="worker", model=Worker(calls=[], current=current), tools=[tool])
+        worker = LlmAgent(
+            name="worker", model=Worker(calls=[], current=current), tools=[tool], **prompting(way, current)
+        )
     children = [Coded(name="inner", code=delegate, sub_agents=[worker]) if child == "nested" else worker]
     if child == "with approver":
         children += [saga_stage(work, request=lambda state: Job("ok"), name="approver", require_confirmation=True)]
@@ -96,6 +120,34 @@ async def run_loop(chat, way, stop, child="model", *, resume=True, midway=True):
 @rehearsed
 async def test_each_item_gets_one_turn(chat, way, stop, midway, resume):
     assert await run_loop(chat, way, stop, resume=resume, midway=midway) == (COMMITTED, "abc")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("way", "stop"), [*product(PROMPTS, ["after a"]), *product(PROMPTS[:1], ["b", "after b", "pause"])]
+)
+@pytest.mark.parametrize(("midway", "resume"), [(True, True), (True, "rerun"), (False, True)])
+@rehearsed
+async def test_prompt_identifies_the_turn_of_an_item_in_a_variable(chat, way, stop, midway, resume):
+    assert await run_loop(chat, way, stop, resume=resume, midway=midway) == (COMMITTED, "abc")
+
+
+@rehearsed
+async def test_preview_of_a_prompt_adds_no_step_and_changes_no_state(chat):
+    choices, seen = iter(["tea", "cup"]), []
+
+    async def choose(callback_context):
+        callback_context.state["choice"] = name = next(choices)
+        await buy(name)
+
+    async def code(state):
+        yield "worker"
+        seen.append(state["choice"])
+
+    buyer = Coded(name="buyer", code=code, sub_agents=[agent("worker", before_agent_callback=choose)])
+    await chat.start(chat.sequence(buyer), True, kill=lambda event: event.actions.end_of_agent)
+    assert (await chat.resume(), effects, seen) == (COMMITTED, ["tea"], ["tea"])
+    assert not list(choices)
 
 
 @pytest.mark.slow

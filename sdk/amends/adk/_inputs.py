@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from google.adk.events import Event
     from google.adk.sessions import Session
 
+    from amends.adk._prompts import Prompt
+
 Digests = dict[str, str]
 
 
@@ -40,10 +42,12 @@ class Inputs:
 
     Attributes:
         unrecorded: The inputs of the turns that have no event yet, by agent.
+        prompts: The prompts of the turns that have no response yet, by agent.
     """
 
     def __init__(self) -> None:
         self.unrecorded: dict[str, Digests] = {}
+        self.prompts: dict[str, Prompt] = {}
         self._earlier: defaultdict[str, Digests] = defaultdict(dict)
         self._written: defaultdict[str, Digests] = defaultdict(dict)
         self._texts: defaultdict[str, list[str]] = defaultdict(list)

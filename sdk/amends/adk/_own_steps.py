@@ -15,7 +15,7 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.adk.events import Event
 
 from amends.adk._append import append_event
-from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, ancestors
+from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, PROMPT, RECEIVED, ancestors
 from amends.adk._restarts import Path, is_custom, path_of
 from amends.adk._run import DELEGATE, Requester
 from amends.adk._steps import call_of
@@ -209,6 +209,8 @@ def _record_inputs(run: Run, event: Event) -> None:
         inputs.observe(event)
     if begun := {name: inputs.unrecorded.pop(name) for name in path if name in inputs.unrecorded}:
         event.custom_metadata = {**(event.custom_metadata or {}), INPUTS: begun}
+    if prompt := inputs.prompts.pop(event.author, None):
+        event.custom_metadata = {**(event.custom_metadata or {}), PROMPT: prompt.digests()}
 
 
 def _owner(requester: Requester, event: Event) -> BaseAgent | None:

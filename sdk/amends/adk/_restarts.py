@@ -18,7 +18,18 @@ from typing import TYPE_CHECKING, NamedTuple
 from google.adk.agents.llm_agent import LlmAgent
 from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 
-from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, STEP, ancestors, descendants, text_of
+from amends.adk._history import (
+    DROPPED,
+    INPUTS,
+    OWN_STEPS,
+    PATH,
+    PROMPT,
+    RECEIVED,
+    STEP,
+    ancestors,
+    descendants,
+    text_of,
+)
 from amends.adk._inputs import Digests, Inputs
 from amends.adk._steps import call_digest, call_of
 
@@ -89,6 +100,7 @@ class Restarts:
         """The built-in agents that ADK has not ended, and that this run has not reached."""
         self._turns: dict[str, dict[int, Digests]] = {}
         """The input of each recorded turn, by agent and number."""
+        self._prompts: dict[str, dict[int, set[str]]] = {}
         self._entries: Counter[str] = Counter()
         self._requested: list[tuple[_Choice, str]] = []
 
@@ -131,6 +143,8 @@ class Restarts:
         author, actions = event.author, event.actions
         for name, digests in (event.custom_metadata or {}).get(INPUTS, {}).items():
             self._turns.setdefault(name, {}).setdefault(self._ends[name], digests)
+        if prompt := (event.custom_metadata or {}).get(PROMPT):
+            self._prompts.setdefault(author, {}).setdefault(self._ends[author], set(prompt))
         if dict(path).get(author):
             self.inputs.load(event)
         elif author in dict(path):
@@ -148,6 +162,7 @@ class Restarts:
                 del self._ends[name]
                 self._unfinished.pop(name, None)
                 self._turns.pop(name, None)
+                self._prompts.pop(name, None)
             for each in self._earlier.values():
                 each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
 
@@ -193,6 +208,10 @@ class Restarts:
         entries = self._entries[agent]
         turns = {number - entries: each for number, each in self._turns.get(agent, {}).items()}
         return turns, self._ends[agent] - entries
+
+    def prompts_of(self, agent: str) -> dict[int, set[str]]:
+        """Return the prompts of an agent's recorded turns, numbered as in `turns_of`."""
+        return {number - self._entries[agent]: each for number, each in self._prompts.get(agent, {}).items()}
 
     def pass_turns(self, agent: str, count: int) -> None:
         """Leave finished turns unclaimed."""

@@ -9,9 +9,13 @@ from typing import TYPE_CHECKING
 
 from amends.adk._history import descendants
 from amends.adk._own_steps import warn
+from amends.adk._prompts import builds_prompt, preview, prompt_of
+from amends.adk._run import CURRENT
 
 if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.context import Context
+    from google.adk.models.llm_request import LlmRequest
 
     from amends.adk._inputs import Input
     from amends.adk._run import Run
@@ -19,7 +23,14 @@ if TYPE_CHECKING:
 _ADVICE = "yield an agent_state after each turn of a loop that continues midway"
 
 
-def match_turn(run: Run, agent: BaseAgent) -> tuple[bool, str]:
+async def note_prompt(run: Run, agent: BaseAgent, context: Context, request: LlmRequest) -> None:
+    """Keep a turn's first request until its response records the prompt."""
+    has_custom_parent = any(custom for _, custom in run.restarts.paths.get(agent.name, ())[-2:-1])
+    if run.ctx.is_resumable and has_custom_parent and builds_prompt(agent):
+        run.restarts.inputs.prompts[agent.name] = await prompt_of(agent, context.get_invocation_context(), request)
+
+
+async def match_turn(run: Run, agent: BaseAgent, context: Context) -> tuple[bool, str]:
     """Pass the finished turns before the one that starts now.
 
     Returns:
@@ -38,18 +49,27 @@ def match_turn(run: Run, agent: BaseAgent) -> tuple[bool, str]:
         finished = restarts.turns_of(name)[1]
     if finished <= 0:
         return False, ""
-    number = _find(run, agent, given, finished, is_waiting=is_waiting)
+    number, is_certain = _find(run, agent, given, finished, is_waiting=is_waiting)
     if number is None:
         return False, f"{callers[-1]} started again and gave {name} other input than in its finished turns: {_ADVICE}"
+    if not is_certain and (prompt := await _next_prompt(run, agent, context, number)):
+        number, is_certain = _find_by_prompt(run, agent, given, prompt, number, finished)
+    if number < finished and not is_certain:
+        warn(run, f"skips a finished turn of {name}, although its parent may have meant another turn", _ADVICE)
     restarts.pass_turns(name, number)
     if number < finished:
         run.progress.ends[name] = max(run.progress.ends[name] - number - 1, 0)
         return True, ""
-    for each in [agent] if name in run.progress.states else descendants([agent]):
+    _forget_ends(run, agent)
+    return False, ""
+
+
+def _forget_ends(run: Run, agent: BaseAgent) -> None:
+    """Let an agent run. In a new turn, the agents below it run too."""
+    for each in [agent] if agent.name in run.progress.states else descendants([agent]):
         if run.progress.ends[each.name] > 0:
             del run.progress.ends[each.name]
             run.ctx.end_of_agents.pop(each.name, None)
-    return False, ""
 
 
 def _may_run_again(run: Run, agent: BaseAgent) -> bool:
@@ -57,25 +77,50 @@ def _may_run_again(run: Run, agent: BaseAgent) -> bool:
     return not run.is_strict and not any(hasattr(each, "action") for each in descendants([agent]))
 
 
-def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting: bool) -> int | None:
-    """Return the turn's number, counted from the next one. `finished` stands for the unfinished turn or a new one."""
+def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting: bool) -> tuple[int | None, bool]:
+    """Return the turn's number, counted from the next one, and whether the input settles it.
+
+    `finished` stands for the unfinished turn or a new one.
+    """
     name, restarts = agent.name, run.restarts
     turns, is_on_the_way, is_kept = restarts.turns_of(name)[0], restarts.is_on_the_way(name), name in restarts.kept
     equal = [number for number in range(finished + 1) if turns.get(number) == given.whole]
     fitting = [number for number in range(finished + 1) if given.fits(turns.get(number))]
     if run.is_strict and not is_kept and fitting:  # The caller has declared that the code starts from the top.
-        return fitting[0]
+        return fitting[0], True
     if is_waiting and finished in equal:
-        return finished
+        return finished, len(equal) == 1
     if equal:
         number = equal[0]
     elif is_kept or (_may_run_again(run, agent) and not is_on_the_way):
-        return finished
+        return finished, True
     elif fitting or (is_on_the_way and len(turns) <= 1):
         number = min(fitting, default=0)
     else:  # With "rerun", the steps of the passed turns roll the saga back.
-        return finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None
+        return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
     is_only = sum(map(given.fits, turns.values())) == 1 and (is_on_the_way or len(turns) > 1)
-    if number < finished and not is_only:
-        warn(run, f"skips a finished turn of {name}, although its parent may have meant another turn", _ADVICE)
-    return number
+    return number, number == finished or is_only
+
+
+async def _next_prompt(run: Run, agent: BaseAgent, context: Context, number: int) -> set[str] | None:
+    """Preview the prompt, if turn `number` has recorded one to compare it with."""
+    if not builds_prompt(agent) or number not in run.restarts.prompts_of(agent.name):
+        return None
+    token = CURRENT.set(None)  # A callback must add no step to a turn that may be skipped.
+    try:
+        return await preview(agent, context.get_invocation_context())
+    finally:
+        CURRENT.reset(token)
+
+
+def _find_by_prompt(
+    run: Run, agent: BaseAgent, given: Input, prompt: set[str], guess: int, finished: int
+) -> tuple[int, bool]:
+    """Check the turn that `_find` has guessed, and return as it does."""
+    name, restarts = agent.name, run.restarts
+    turns, prompts = restarts.turns_of(name)[0], restarts.prompts_of(name)
+    equal = [number for number, each in prompts.items() if prompt <= each and given.fits(turns.get(number))]
+    if ahead := [number for number in equal if 0 <= number <= finished]:
+        return (guess if guess in ahead else ahead[0]), len(equal) == 1 < len(prompts)
+    is_new = name in restarts.kept or (_may_run_again(run, agent) and not restarts.is_on_the_way(name))
+    return (finished if is_new else guess), is_new

@@ -38,7 +38,7 @@ from amends.adk._resume import expose_call, hide_repeated_texts, is_loop, progre
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
-from amends.adk._turns import match_turn
+from amends.adk._turns import match_turn, note_prompt
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -99,6 +99,9 @@ class Watcher(BasePlugin):
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
+            turn = run.turns.get((callback_context.invocation_id, callback_context.branch, callback_context.agent_name))
+            if turn and not turn.worked and _is_direct(run, callback_context):
+                await note_prompt(run, turn.agent, callback_context, llm_request)
             _note_work(run, callback_context)
             model_called()
 
@@ -240,7 +243,7 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     agent_reached(run, agent)
     if not is_attached(run, agent) and agent.name not in run.adopted:
         _adopt(run, agent)
-    is_skipped, reason = match_turn(run, agent)
+    is_skipped, reason = await match_turn(run, agent, context)
     marker = SKIP if is_skipped else _hold(run, agent, context)
     if marker is not None:
         run.restarts.inputs.unrecorded.pop(agent.name, None)
