@@ -53,3 +53,16 @@ async def test_write_of_another_process_is_still_a_conflict(service):
     await service.append_event(await service.get_session(**IDS), Event(author="other"))
     with pytest.raises(StaleSessionError):
         await append_event(service, session, Event(author="sequence"))
+
+
+async def test_write_inside_a_write_does_not_wait_for_the_lock(tmp_path):
+    class Audited(SqliteSessionService):
+        async def append_event(self, session, event):
+            if event.author != "audit":
+                await self.append_event(session, Event(author="audit", timestamp=event.timestamp))
+            return await super().append_event(session, event)
+
+    serialize_appends(service := Audited(str(tmp_path / "sessions.db")))
+    session = await service.create_session(**IDS)
+    await asyncio.wait_for(service.append_event(session, Event(author="agent")), 10)
+    assert [each.author for each in session.events] == ["audit", "agent"]

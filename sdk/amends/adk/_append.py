@@ -18,10 +18,17 @@ class _Serialized:
 
     def __init__(self, service: BaseSessionService) -> None:
         self._append, self._locks = service.append_event, WeakValueDictionary[int, asyncio.Lock]()
+        self._writers: set[object] = set()
 
     async def __call__(self, session: Session, event: Event) -> Event:
-        async with self._locks.setdefault(id(session), asyncio.Lock()):
+        if (writer := (asyncio.current_task(), id(session))) in self._writers:  # A subclass retries or adds an event.
             return await self._append(session, event)
+        async with self._locks.setdefault(id(session), asyncio.Lock()):
+            self._writers.add(writer)
+            try:
+                return await self._append(session, event)
+            finally:
+                self._writers.remove(writer)
 
 
 def serialize_appends(service: BaseSessionService) -> None:
