@@ -255,7 +255,8 @@ class QuotaReservation:
     def __init__(self, quotas: Quotas) -> None:
         self._quotas = quotas
         self._held: tuple[str, ...] = ()
-        self._size_bytes, self._suffix = 0, ""
+        self._size_bytes = 0
+        self._suffix: str = ""
         self.names: tuple[str, ...] = ()
         """The participants of the saga's pending calls."""
         self.denied: tuple[str, ...] = ()
