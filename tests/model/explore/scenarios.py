@@ -189,7 +189,7 @@ def _barriers() -> list[Scenario]:
             replace(added, shape="P", rounds=2),
             replace(added, unannounced=True, rounds=2, crashes=False),
             replace(added, unannounced=True, rounds=2, crashes=False, needs_response=True),
-            replace(added, unannounced=True, lookup=True, crashes=False),
+            replace(added, unannounced=True, crashes=False),
             replace(base, redeploys=True, operator=True),
         ]
     for shape, lookup in product(("C", "P"), (False, True)):
