@@ -18,6 +18,9 @@ pytest_plugins = ("amends.testing.plugin",)
 SLOW_SUITES = ("tests/static/", "tests/e2e/benchmarks/", "tests/e2e/compatibility/", "tests/e2e/docs/")
 """Every test in these folders is marked `slow`."""
 
+LEDGER_SUITES = ("tests/conformance/ledger/", "tests/integration/ledger/")
+"""A test in these folders is marked `slow` where it repeats on PostgreSQL."""
+
 # Temporary folders stay inside the checkout, so clones on one machine share nothing.
 _temporary = CHECKOUT / ".pytest_tmp"
 _temporary.mkdir(exist_ok=True)
@@ -37,7 +40,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
-        if item.nodeid.startswith(SLOW_SUITES):
+        is_repeated = item.nodeid.startswith(LEDGER_SUITES) and "postgresql" in item.name.partition("[")[2]
+        if is_repeated or item.nodeid.startswith(SLOW_SUITES):
             item.add_marker(pytest.mark.slow)
     selected = any(config.getoption(name, None) for name in ("markexpr", "keyword", "lf", "file_or_dir"))
     if config.getoption("skip_slow") and not selected:

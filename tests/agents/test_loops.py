@@ -14,6 +14,8 @@ from tests.agents.chat import Job, Model, agent, effects, hooks, rehearsed, work
 from tests.agents.test_restarts import FORMS, Coded, buy
 from tests.agents.test_stages import COMMITTED
 
+pytestmark = pytest.mark.slow
+
 WAYS = ["text", "state", "temp", "direct", "instruction"]
 PROMPTS = ["function", "agent callback", "model callback", "edited message"]
 

@@ -14,6 +14,8 @@ from tests.agents.chat import Job, agent, effects, hooks, rehearsed, work
 from tests.agents.test_inputs import pause
 from tests.agents.test_stages import COMMITTED
 
+pytestmark = pytest.mark.slow
+
 FORMS = [True, "rerun"]
 
 

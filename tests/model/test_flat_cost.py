@@ -149,6 +149,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_work_per_unit_is_flat(shape):
     """L2: a large saga slows a node no more than the same steps in small sagas."""

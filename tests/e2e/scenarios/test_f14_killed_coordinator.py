@@ -56,6 +56,7 @@ async def test_f14_during_an_action(tmp_path: Path, node_name: str) -> None:
         assert [call.attempt for call in stage.journal.begun("b")] == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 async def test_f14_between_reply_and_record(tmp_path: Path, node_name: str) -> None:
     """S1, S2: the participant replays the lost response."""

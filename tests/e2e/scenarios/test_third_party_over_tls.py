@@ -66,6 +66,7 @@ async def once(handle: SagaHandle[None], holds: Callable[[saga_pb2.Intent], bool
         await pause()
 
 
+@pytest.mark.slow
 async def test_rotated_ca_and_token_are_used_and_never_leaked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -36,6 +36,7 @@ def definition(way: str) -> Timeline:
     return saga
 
 
+@pytest.mark.slow
 async def test_v06_forward_only(ledger_url: str, tmp_path: Path) -> None:
     """S2, S6: the in-flight call is retried with its key, and every effect happens once."""
     async with killable(ledger_url, tmp_path) as here:

@@ -42,6 +42,7 @@ def odd_payloads() -> dict[str, bytes]:
     return texts | {"invalid-utf8": INVALID_UTF8}
 
 
+@pytest.mark.slow
 async def test_buf_curl_lists_methods_and_prints_every_payload(tmp_path: Path) -> None:
     """Covers L2."""
     async with embedded_coordinator(tmp_path) as coordinator:

@@ -155,6 +155,7 @@ class UniqueErrors(RawSteps):
         return Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text=f"no {seen.metadata['amends-saga-id']} today")
 
 
+@pytest.mark.slow
 async def test_f21_series_do_not_grow_with_sagas(sink: Receiver, tmp_path: Path) -> None:
     """Covers F21."""
     participant = UniqueErrors()

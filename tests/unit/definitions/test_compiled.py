@@ -247,6 +247,7 @@ def test_an_input_of_another_type_is_refused() -> None:
         of.canonical_input(f"{PACKAGE}.Trip", b"\xff")
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(), st.integers(-(2**31), 2**31 - 1), max_size=30))
 def test_equal_sagas_give_equal_bytes(scores: dict[str, int]) -> None:
     """Covers S9."""

@@ -111,6 +111,7 @@ KINDS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_rejectable_steps_precede_the_point_of_no_return(data: st.DataObject) -> None:
     """Covers S6, V15."""
