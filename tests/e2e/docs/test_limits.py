@@ -81,10 +81,13 @@ def test_large_reads_have_the_limits_of_the_code():
 
 
 def test_large_messages_have_the_limits_of_the_code():
-    assert numbers(PAGE.partition("## Many large messages at once")[2].partition("##")[0]) == [
+    section = PAGE.partition("## Many large messages at once")[2]
+    assert numbers(section.strip().partition("\n\n")[0]) == [
         message_budget.SMALL_BYTES,
         message_budget.CAPACITY_BYTES,
         message_budget.LONGEST_REQUEST_TURN_S,
+        message_budget.SMALL_BYTES,
+        message_budget.CAPACITY_BYTES,
         transport.LARGE_INPUT_BYTES,
         transport.LARGE_START_COUNT,
         LARGE_BYTES,
