@@ -116,7 +116,8 @@ class Driver:
         self._idle: asyncio.Future[None] | None = None  # `run` waits on this while other tasks work
         self._failure: BaseException | None = None
         self._wake_time: Instant | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Handle | None = None
+        self._timer_s = 0.0  # uvloop's handle for a time that has passed has no `when`
         self._exited = False
         self._submissions = Submissions(context, stored.saga.id)
 
@@ -497,10 +498,10 @@ class Driver:
         loop = asyncio.get_running_loop()
         when_s = loop.time() + max(0.0, (self._wake_time - self._context.clock.now()) / 1e6)
         if self._timer is not None:
-            if self._timer.when() <= when_s:
+            if self._timer_s <= when_s:
                 return
             self._timer.cancel()
-        self._timer = loop.call_at(when_s, self._wake)
+        self._timer, self._timer_s = loop.call_at(when_s, self._wake), when_s
 
     def _wake(self) -> None:
         self._timer = None
