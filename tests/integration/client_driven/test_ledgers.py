@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -29,10 +30,14 @@ def steps():
     return NamedSteps()
 
 
-def serving(steps, node):
+@asynccontextmanager
+async def serving(steps, node):
+    """`RawClient` sends no descriptors, so the participant must have registered before the first step."""
     server = ParticipantServer("steps", coordinator=node.address)
     server.add(steps)
-    return server
+    async with server:
+        await asyncio.wait_for(server.announced(), 60)
+        yield
 
 
 async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
