@@ -104,7 +104,7 @@ def triggers(checkpoint: CheckpointTuple | None) -> dict[str, Trigger]:
                 found[channel] = Trigger(node, is_join=False, is_ready=due)
             elif value:
                 found[channel] = Trigger(node, is_join=True, is_ready=due and len("+".join(value)) == len(sources))
-    sends = (send.node for send in values.get(SENDS_CHANNEL, ()))
+    sends = sent_nodes(checkpoint) if checkpoint else ()
     return found | {f"{SENDS_CHANNEL}:{node}": Trigger(node, is_join=False, is_ready=True) for node in sends}
 
 
@@ -127,6 +127,11 @@ def handler_questions(checkpoint: CheckpointTuple | None, tasks: Container[str])
 def routed_nodes(channels: Iterable[str]) -> set[str]:
     """Return the nodes that these channels trigger."""
     return {channel.removeprefix(TRIGGER_PREFIX) for channel in channels if channel.startswith(TRIGGER_PREFIX)}
+
+
+def sent_nodes(checkpoint: CheckpointTuple) -> set[str]:
+    """Return the targets of the `Send` objects that run from a checkpoint."""
+    return {send.node for send in checkpoint.checkpoint["channel_values"].get(SENDS_CHANNEL, ())}
 
 
 def command_writes(checkpoint: CheckpointTuple | None) -> list[str]:

@@ -177,6 +177,9 @@ class Invocation:
         if lost:
             raise lost_node_error(lost)
 
+    async def unknown_nodes(self) -> set[str]:
+        return await self.thread.unknown_nodes(self._graph.nodes)
+
     async def owns_thread(self) -> bool:
         """Whether the thread's latest checkpoint continues the saga's last one."""
         # In this order, the checkpoints that a duplicate run writes meanwhile do no harm.
@@ -185,7 +188,7 @@ class Invocation:
             return False
         return origin.checkpoint["id"] >= own.checkpoint["id"]
 
-    async def invoke(self, tasks: Tasks, metadata: dict[str, str]) -> None:
+    async def invoke(self, tasks: Tasks, metadata: dict[str, str], configurable: dict[str, object]) -> None:
         """Run the graph until it pauses or ends."""
         if self.stays_paused:
             return
@@ -193,7 +196,8 @@ class Invocation:
         ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": tasks.handlers}
         given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
         options = {**self._options, "durability": "async" if given in (None, "exit") else given}
-        with _as_root_graph():
+        ours["configurable"] = configurable
+        with _as_root_graph(), tasks.following():
             config = merge_configs({"configurable": hooks(tasks.on_question, tasks.on_call)}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
             await cast("Any", self._graph).ainvoke(self._input, config, **options)

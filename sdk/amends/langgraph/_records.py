@@ -21,7 +21,10 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-FAILED = "@task {} failed or did not end, and its caller did not catch an error; await it, or catch the error in it"
+FAILED = (
+    "@task {} failed or did not end, and its error was not raised in its caller; await each task in its own try "
+    "block, because gather raises at most one error, or catch the error in the task"
+)
 
 
 class Record(NamedTuple):
@@ -85,6 +88,12 @@ class Records:
             yield from self.reasons(call)
             if call.failed and call.task not in record.caught:
                 yield FAILED.format(node_of(call.task))
+
+    def finished_with(self, step: str) -> set[str]:
+        """Return the tasks that have succeeded and claim a step."""
+        return {
+            task for task in self._records.copy() if step in self.claimed_by(task) and not self.last(task)[0].failed
+        }
 
     def claims(self, record: Record) -> set[str]:
         return set(record.steps).union(*(self.claimed_by(*call) for call in record.calls.items()))

@@ -30,8 +30,8 @@ from amends.errors import (
     WaitTimeoutError,
 )
 from amends.langgraph._invocation import THREAD_LABEL, Invocation
-from amends.langgraph._saga import CURRENT, GraphSaga
-from amends.langgraph._tasks import dropped_error
+from amends.langgraph._saga import CONFIG_KEY, CURRENT, GraphSaga, find_saga
+from amends.langgraph._tasks import UNKNOWN, dropped_error
 from amends.langgraph._thread import GraphRunError, checkpoint_of
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent
@@ -113,7 +113,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         GraphRunError: The call does not fit the thread or the saga. Neither has changed.
         CoordinatorUnavailableError: The saga's state is unknown. Call again.
     """
-    if CURRENT.get() is not None:
+    if find_saga() is not None:
         raise GraphRunError("a nested saga could commit before the outer one fails; invoke this graph as a subgraph")
     if not isinstance(cast("object", client), SagaClient) or isinstance(required_steps, str):
         raise GraphRunError("run_graph takes an async SagaClient, and a list of names as required_steps")
@@ -170,7 +170,7 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
     token = CURRENT.set(saga)
     try:
         with suppress(GraphDrained):
-            await invocation.invoke(saga.tasks, remembered)
+            await invocation.invoke(saga.tasks, remembered, {CONFIG_KEY: saga})
     except Exception as error:
         if not saga.tasks.started:
             raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
@@ -198,8 +198,6 @@ async def _roll_back(saga: GraphSaga, error: Exception) -> None:
 async def _check_end(saga: GraphSaga, invocation: Invocation, state: StateSnapshot) -> GraphRunError | None:
     """Return an error if the graph has ended without some of its work."""
     await invocation.check_tasks(state)
-    if unknown := await invocation.thread.unknown_nodes():
-        return GraphRunError(f"the graph has skipped a goto, because it has no node {', '.join(sorted(unknown))}")
     return await saga.tasks.unfinished() or await saga.check_claims(checkpoint_of(state.config) or "")
 
 
@@ -210,6 +208,8 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     state = await invocation.state()
     if saga.tasks.lost:
         return dropped_error(saga.tasks.lost)
+    if unknown := await invocation.unknown_nodes():
+        return GraphRunError(UNKNOWN.format(", ".join(sorted(unknown))))
     paused = state.tasks or saga.tasks.at_breakpoint or invocation.stays_paused  # no task follows the last node
     if not paused and (error := await _check_end(saga, invocation, state)):
         return error

@@ -6,6 +6,8 @@ import asyncio
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
+from langchain_core.runnables import ensure_config
+
 from amends._client.attached_saga import AttachedSaga
 from amends._client.claims import steps_with_effects
 from amends._client.loop_thread import Runner
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
     from amends._client.step_requests import DeferredStep
     from amends.v1.saga_pb2 import Saga
 
-FAILURE_NOTE = "amends_failure"
+FAILURE_NOTE, CONFIG_KEY = "amends_failure", "__amends_saga"
 
 
 class GraphSaga(AttachedSaga):
@@ -99,7 +101,7 @@ class GraphSaga(AttachedSaga):
         except (StepRejected, SagaNotRunningError):
             self.tasks.discard(name)
             raise
-        attempt.steps.add(name)
+        await self.tasks.claim(name, attempt)
         return result
 
     async def _tracked(self, name: str, request: Awaitable[Any]) -> Any:
@@ -120,6 +122,11 @@ class GraphSaga(AttachedSaga):
 CURRENT: ContextVar[GraphSaga | None] = ContextVar("amends_langgraph_saga", default=None)
 
 
+def find_saga() -> GraphSaga | None:
+    """Return the enclosing saga. A subgraph in a new OS thread has its node's config, but no context variables."""
+    return CURRENT.get() or ensure_config().get("configurable", {}).get(CONFIG_KEY)
+
+
 def current_saga() -> AttachedSaga:
     """Return the saga of the enclosing `run_graph`, in a node or a tool.
 
@@ -128,8 +135,10 @@ def current_saga() -> AttachedSaga:
     Raises:
         GraphRunError: The graph was not started by `run_graph`.
     """
-    if (saga := CURRENT.get()) is None:
-        raise GraphRunError("there is no saga: start and resume this graph with run_graph")
+    if (saga := find_saga()) is None:
+        raise GraphRunError(
+            "there is no saga: start and resume this graph with run_graph, and start threads with asyncio.to_thread"
+        )
     try:
         asyncio.get_running_loop()
     except RuntimeError:  # a coroutine that nobody can await would skip its step

@@ -4,30 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import pairwise
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.runnables.config import var_child_runnable_config
+from langchain_core.tracers.context import register_configure_hook
 from langgraph.callbacks import GraphCallbackHandler
-from langgraph.config import get_config
+from langgraph.constants import END
 from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
-from langgraph.types import Command
+from langgraph.types import Command, Send, interrupt
 
 from amends.langgraph._internals import TASK_KEY, is_by_id, is_call, slot_of, triggers
 from amends.langgraph._records import Record, Records, node_of
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
+    from collections.abc import AsyncIterator, Callable, Generator, Iterable
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
-QUESTION_NOTE, PLAIN_NOTE = "amends_question", "amends_plain_answer"
+QUESTION_NOTE, PLAIN_NOTE, DELIVERED_NOTE = "amends_question", "amends_plain_answer", "amends_delivered"
 UNANSWERED = "the graph continued past an unanswered interrupt in {}; let GraphInterrupt propagate"
 CUT_OFF = "the graph continued after a handoff, an error or a timeout had cut off {}; join a parallel branch first"
 UNREAD = "{} left the stream of a subgraph, which may have had more nodes; read the stream to its end"
@@ -36,10 +41,27 @@ OTHER_TOOL_CALL = (
     "and let the model choose in an earlier node"
 )
 REUSED = "{} gave its subgraph a plain answer, which LangGraph would reuse for the next question; answer by id"
+SEPARATE = (
+    "{} invoked a graph with its own thread_id or without the node's config, where run_graph cannot see an interrupt; "
+    "pass the node's config, and compile the graph with checkpointer=True if it must keep its state"
+)
+DETACHED = "{} ran without its node's config, or after its node had ended; pass the node's config, and await the call"
+UNDELIVERED = "{} restarted and did not ask again, so it would ignore its answer; ask on each run, or resume with None"
+REPEATED = (
+    "an earlier node has already called step {!r}, which would not run again; "
+    "number the name if each call must act, or keep the first result in the state"
+)
+UNKNOWN = "the graph has skipped a goto or a Send, because it has no node {}"
+JOINS = "{}. If the subgraph has not changed, replace its joins that may never fire with plain edges and defer=True"
 LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 
 ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
 """Set when `interrupt()` raises. Later code of the same function sees it, and parallel code does not."""
+
+HANDLERS = [ContextVar[Any](f"amends_langgraph_{name}", default=None) for name in ("tasks", "store")]
+"""LangChain adds these handlers to each run, also to one whose config has replaced the callbacks."""
+for _variable in HANDLERS:
+    register_configure_hook(_variable, inheritable=True)
 
 
 class Position(NamedTuple):
@@ -72,6 +94,7 @@ class Attempt:
         children: The last attempt of each task that ran directly inside this one.
         unfinished: For each task, this one or one inside it, the reason why the graph must not continue.
         left: The namespace and the last superstep of each subgraph that a handoff or an error has ended.
+        routes: The nodes that the attempt has named in a `goto` or a `Send`.
         tools: The tools that are running.
         subgraphs: The subgraphs that are running.
         subgraphs_before: How many subgraphs the task's earlier attempts in this run have invoked.
@@ -92,6 +115,7 @@ class Attempt:
     resumed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
     unfinished: dict[str, str] = field(default_factory=dict[str, str])
     left: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
+    routes: set[str] = field(default_factory=set[str])
     tools: set[UUID] = field(default_factory=set[UUID])
     subgraphs: set[UUID | None] = field(default_factory=set[UUID | None])
     error: BaseException | None = None
@@ -111,11 +135,9 @@ class Attempt:
         later = frames[: max(len(frames) - self.frames, 0)]
         return any(frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame in later)
 
-    def last_superstep(self, run_id: UUID) -> list[Attempt]:
-        """Return the latest tasks of the subgraph that has this run id."""
-        nodes = [each for each in self.children.values() if each.parent_run_id == run_id and each.arguments is None]
-        last = max((each.superstep for each in nodes), default=0)
-        return [each for each in nodes if each.superstep == last]
+    def nodes(self, run_id: UUID | None) -> list[Attempt]:
+        """Return the tasks of the subgraph that has this run id."""
+        return [each for each in self.children.values() if each.parent_run_id == run_id and each.arguments is None]
 
     @property
     def nesting(self) -> list[Attempt]:
@@ -158,18 +180,30 @@ class Tasks(GraphCallbackHandler):
         self._unsent = set[str]()
         self._records = Records()
 
-    @property
+    @cached_property
     def handlers(self) -> list[BaseCallbackHandler]:
         return [self, _Store(self)]
+
+    @contextmanager
+    def following(self) -> Generator[None]:
+        """Get the events of every runnable that starts in this context."""
+        tokens = [variable.set(handler) for variable, handler in zip(HANDLERS, self.handlers, strict=True)]
+        try:
+            yield
+        finally:
+            for token in tokens:
+                token.var.reset(token)
 
     def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **details: Any) -> None:
         self._root = self._root or run_id  # it has a task's metadata if a node of another graph calls `run_graph`
         if run_id in self._runs or run_id == self._root:
             return
-        metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), details.get("parent_run_id")
+        metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), self._parent(details)
         task, attempt = metadata.get(TASK_KEY), self._runs.get(parent)
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
             attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt))
+            if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
+                raise self._refuse(attempt.parent, SEPARATE)
             attempt.place = slot_of(metadata)
             attempt.subgraphs_before = self._subgraph_counts.get(task, 0)
             if attempt.parent is not None and is_call(metadata):
@@ -183,7 +217,7 @@ class Tasks(GraphCallbackHandler):
         self._enter(run_id, attempt, self._tool_calls.get(parent))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
-        parent = details.get("parent_run_id")
+        parent = self._parent(details)
         if (attempt := self._runs.get(parent)) is not None:
             attempt.tools.add(run_id)
         call = self._tool_calls.get(parent)
@@ -197,14 +231,14 @@ class Tasks(GraphCallbackHandler):
 
     def on_question(self, answered: int) -> object:
         """Return the answer for an `interrupt()`, or note that it is about to raise."""
-        if (attempt := self._runs.get(run_id := _run_id(get_config()))) is None:
-            return None
+        if (attempt := self._runs.get(run_id := _run_id())) is None:
+            raise self.errors.setdefault("", GraphRunError(DETACHED.format("interrupt()")))
         self._check_not_asked()
         place, tool_call = f"{attempt.place} {answered}", self._tool_calls.get(run_id, ToolCall()).digest
         if answers := self.answers.get(place):
             if tool_call not in answers:
-                error = GraphRunError(OTHER_TOOL_CALL.format(node_of(attempt.task)))
-                raise self.errors.setdefault(attempt.task, error)
+                raise self._refuse(attempt, OTHER_TOOL_CALL)
+            self._note(DELIVERED_NOTE, place)
             return answers[tool_call]
         self._asking[run_id] = place
         self._interrupted(attempt)
@@ -213,29 +247,27 @@ class Tasks(GraphCallbackHandler):
 
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
-        if (caller := self._runs.get(_run_id(get_config()))) is not None:
+        if (caller := self._runs.get(_run_id())) is not None:
             self._callers[task] = caller
             caller.calls[task] = self._digest(arguments)
 
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
-        if event.interrupts:
-            return
-        if (attempt := self._runs.get(event.run_id)) is None:
-            self.at_breakpoint = True
-        else:  # a graph with its own `thread_id` returns to its caller at a breakpoint
-            attempt.unfinished[event.checkpoint_id] = UNANSWERED.format(node_of(attempt.task))
+        if (attempt := self._runs.get(event.run_id)) is not None:  # only a root graph reports this event
+            raise self._refuse(attempt, SEPARATE)
+        self.at_breakpoint = not event.interrupts
 
     def on_resume(self, event: GraphResumeEvent) -> None:
         if (attempt := self._runs.get(event.run_id)) is None:
             return
-        attempt.unfinished.pop(event.checkpoint_id, None)
         attempt.resumed.append(("|".join(event.checkpoint_ns), event.checkpoint_id))
         if event.run_id in self._plain_runs:  # its answer replaces a stored one
             self._note(PLAIN_NOTE, event.checkpoint_id)
         elif (PLAIN_NOTE, (event.checkpoint_id,)) in self._notes:
-            raise self.errors.setdefault(attempt.task, GraphRunError(REUSED.format(node_of(attempt.task))))
+            raise self._refuse(attempt, REUSED)
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
+        if (attempt := self._runs.get(run_id)) and attempt.run_id in (run_id, details.get("parent_run_id")):
+            attempt.routes |= _routes(outputs)  # the node's result, or that of its conditional edge
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
@@ -245,7 +277,12 @@ class Tasks(GraphCallbackHandler):
 
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
         self.on_tool_end(None, run_id=run_id)
-        if isinstance(error, GraphInterrupt) and (attempt := self._runs.get(run_id)) is not None:
+        if (attempt := self._runs.get(run_id)) is None:
+            return
+        codes = (frame.f_code for frame, _ in walk_tb(error.__traceback__))
+        if isinstance(error, KeyError | RuntimeError) and interrupt.__code__ in list(codes)[-2:]:
+            self._refuse(attempt, DETACHED.format("interrupt() in {}"))
+        elif isinstance(error, GraphInterrupt):
             self._interrupted(attempt)
             if place := self._asking.pop(run_id, None):
                 tool_call = self._tool_calls.get(run_id, ToolCall()).digest
@@ -263,7 +300,7 @@ class Tasks(GraphCallbackHandler):
 
     async def request(self, step: str) -> Attempt:
         """Record that the current task is about to request a step."""
-        attempt, path = self._locate(step, get_config())
+        attempt, path = self._locate(step)
         self._check_not_asked()
         other, self._paths[step] = self._paths.get(step, path), path
         if _are_parallel(path, other):
@@ -277,6 +314,19 @@ class Tasks(GraphCallbackHandler):
         if any(step not in claimed for claimed in await self._thread.notes(COMMIT_NOTE)):
             raise GraphRunError(f"another run has ended the graph without step {step!r}")
         return attempt
+
+    async def claim(self, step: str, attempt: Attempt) -> None:
+        """Give a step to the attempt that got its result, unless the graph has come back to the step's name."""
+        attempt.steps.add(step)
+        if not (holders := self._records.finished_with(step) - {each.task for each in attempt.nesting}):
+            return
+        earlier = await self._requesters_of("", self._paths[step][0].checkpoint_id)
+        for caller, each in pairwise(attempt.nesting):
+            earlier |= {node.task for node in caller.nodes(each.parent_run_id) if node.superstep < each.superstep}
+            for namespace, checkpoint_id in caller.resumed:
+                earlier |= await self._requesters_of(namespace, checkpoint_id) if namespace == each.graph else set()
+        if holders & earlier:
+            raise GraphRunError(REPEATED.format(step))
 
     def discard(self, step: str) -> None:
         """Forget a step that had no effect."""
@@ -331,6 +381,15 @@ class Tasks(GraphCallbackHandler):
                 attempt.parent.subgraphs.add(attempt.parent_run_id)
                 self._note(PASSED_NOTE, attempt.graph, attempt.superstep)
 
+    def _parent(self, details: dict[str, Any]) -> UUID | None:
+        """Return the run that starts a runnable. The event names none if the config has replaced the callbacks."""
+        parent: UUID | None = details.get("parent_run_id")
+        return parent if parent in self._runs or parent == self._root else _run_id()
+
+    def _refuse(self, attempt: Attempt, reason: str) -> GraphRunError:
+        """Return an error that fails the attempt and its retries, even if the user's code catches it."""
+        return self.errors.setdefault(attempt.task, GraphRunError(reason.format(node_of(attempt.task))))
+
     def _subgraph_number(self, caller: Attempt, namespace: str) -> int:
         """Return a subgraph's number in its caller. LangGraph's own continues after a retry, but not after a resume."""
         number = int(last) if (last := namespace.rpartition("|")[2]).isdigit() else 0
@@ -346,7 +405,7 @@ class Tasks(GraphCallbackHandler):
 
     def _check_not_asked(self) -> None:
         if (asked := ASKED.get()) is not None:
-            raise self.errors.setdefault(asked.task, GraphRunError(UNANSWERED.format(node_of(asked.task))))
+            raise self._refuse(asked, UNANSWERED)
 
     def _note(self, kind: str, *value: object) -> None:
         if not self._notes.setdefault((kind, value), False):
@@ -371,7 +430,7 @@ class Tasks(GraphCallbackHandler):
             if not isinstance(error, GeneratorExit):
                 attempt.subgraphs.discard(run_id)
             if not isinstance(error, GraphInterrupt):
-                self._end_subgraph(attempt, attempt.last_superstep(run_id), error)
+                self._end_subgraph(attempt, attempt.nodes(run_id), error)
             return
         # LangGraph restarts a node that was paused or cancelled. It restarts a `@task` only with its caller.
         restarts = isinstance(error, GraphInterrupt | GraphDrained) or not isinstance(error, Exception | None)
@@ -379,6 +438,7 @@ class Tasks(GraphCallbackHandler):
             del self._runs[run_id]
             if error is not None:
                 attempt.error, attempt.frames = error, len(list(walk_tb(error.__traceback__)))
+                attempt.routes |= _routes(cast("Any", error).args) if isinstance(error, ParentCommand) else set()
                 if attempt.tools:
                     attempt.unfinished.setdefault(attempt.task, CUT_OFF.format(node_of(attempt.task)))
             elif attempt.subgraphs:
@@ -386,8 +446,13 @@ class Tasks(GraphCallbackHandler):
             self._ended.append(attempt)
             self._store_from_thread()
 
-    def _end_subgraph(self, attempt: Attempt, last: list[Attempt], error: BaseException | None) -> None:
+    def _end_subgraph(self, attempt: Attempt, nodes: list[Attempt], error: BaseException | None) -> None:
         """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""
+        superstep = max((each.superstep for each in nodes), default=0)
+        last = [each for each in nodes if each.superstep == superstep]
+        unknown = {node for each in nodes for node in each.routes} - {END, *(node_of(each.task) for each in nodes)}
+        if unknown and error is None:  # the subgraph may have no checkpoints that show this
+            attempt.unfinished.setdefault(attempt.task, UNKNOWN.format(", ".join(sorted(unknown))))
         if last and isinstance(error, GraphDrained | None):
             self._note(PASSED_NOTE, last[0].graph, last[0].superstep + 1)
         elif any(each.error is not None or each.run_id in self._runs for each in last):
@@ -402,13 +467,10 @@ class Tasks(GraphCallbackHandler):
         except RuntimeError:  # a sync node has invoked a subgraph
             asyncio.run_coroutine_threadsafe(self.store(), self.loop).result()
 
-    def _locate(self, step: str, config: RunnableConfig) -> tuple[Attempt, list[Position]]:
-        run_id, address = _run_id(config), config.get("configurable", {})
+    def _locate(self, step: str) -> tuple[Attempt, list[Position]]:
+        run_id, address = _run_id(), _config().get("configurable", {})
         if (attempt := self._runs.get(run_id)) is None or str(address.get("thread_id")) != self._thread.id:
-            raise GraphRunError(
-                f"step {step!r} is called outside this thread's running nodes, so run_graph cannot follow it; "
-                "invoke a subgraph without its own thread_id or callbacks"
-            )
+            raise GraphRunError(DETACHED.format(f"step {step!r}"))
         checkpoints: dict[str, str] = address["checkpoint_map"]
         # A retried caller gives its `@task` calls new ids. Those are not parallel to the calls of its earlier attempt.
         path = [
@@ -428,6 +490,7 @@ class Tasks(GraphCallbackHandler):
         inherited = (
             reason for task in children for each in self._records.last(task) for reason in self._records.reasons(each)
         )
+        refusals = [str(self.errors[task]) for task in (attempt.task, "") if task in self.errors]
         record = Record(
             attempt.task,
             attempt.number,
@@ -438,7 +501,7 @@ class Tasks(GraphCallbackHandler):
             attempt.calls,
             [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
             children,
-            [*attempt.unfinished.values(), *inherited, *[each async for each in self._skipped_nodes(attempt)]],
+            [*refusals, *attempt.unfinished.values(), *inherited, *[each async for each in self._skipped(attempt)]],
         )
         self._records.add(record)
         await self._thread.note(CLAIM_NOTE, str(attempt.run_id), list(record))
@@ -456,8 +519,8 @@ class Tasks(GraphCallbackHandler):
         dropped = requested - self._records.claims(record)
         return dropped_error(dropped) if dropped else None
 
-    async def _skipped_nodes(self, attempt: Attempt) -> AsyncIterator[str]:
-        """Yield a reason for each resumed subgraph that has ended without a node that it was waiting for."""
+    async def _skipped(self, attempt: Attempt) -> AsyncIterator[str]:
+        """Yield a reason for each node that a resumed subgraph did not run, and each answer that no question got."""
         for namespace, checkpoint_id in attempt.resumed:
             if (resumed := await self._thread.get(namespace, checkpoint_id)) is None:
                 continue
@@ -466,28 +529,39 @@ class Tasks(GraphCallbackHandler):
                 for key in ran.keys() - {task.rpartition(":")[2] for task in attempt.children}:
                     yield CUT_OFF.format(ran[key])
             elif attempt.error is None and all(graph != namespace for graph, _ in attempt.left):
-                lost = lost_nodes(resumed, ran) | await self._lost_joins(namespace)
-                if lost:
+                if lost := lost_nodes(resumed, ran):
                     yield str(lost_node_error(lost))
+                elif lost := await self._lost_joins(namespace):
+                    yield JOINS.format(lost_node_error(lost))
+        for place, answers in self.answers.items():
+            is_inside = place.startswith((f"{attempt.place} ", f"{attempt.place}|"))
+            may_decline = any(answer is not True for answer in answers.values())
+            missed = is_inside and may_decline and (DELIVERED_NOTE, (place,)) not in self._notes
+            if missed and [place] not in await self._thread.notes(DELIVERED_NOTE):  # a duplicate run may have given it
+                yield UNDELIVERED.format(node_of(attempt.task))
 
     async def _lost_joins(self, namespace: str) -> set[str]:
-        """Return the nodes behind the joins that never fired, unless that is one join that is still waiting.
+        """Return the nodes behind the joins that never fired, unless all have waited since the same checkpoint.
 
-        A branch that is not taken leaves its join waiting. A renamed join disappears, or waits beside its successor.
+        A branch that is not taken leaves its join waiting. A renamed join disappears, or waits beside a later one.
         """
         lineage = [each async for each in self._thread.lineage(namespace)]
         joins = {
-            channel: trigger.node
+            channel: (trigger.node, each.checkpoint["id"])
             for each in lineage
             for channel, trigger in triggers(each).items()
             if trigger.is_join and trigger.node not in self._records.ran_after(namespace, next_superstep(each)).values()
         }
-        return set() if len(joins) == 1 and joins.keys() <= triggers(lineage[0]).keys() else set(joins.values())
+        waiting = len({since for _, since in joins.values()}) == 1 and joins.keys() <= triggers(lineage[0]).keys()
+        return set() if waiting else {node for node, _ in joins.values()}
 
     async def _claims_of(self, namespace: str, checkpoint_id: str) -> set[str]:
+        return set[str]().union(*map(self._records.claimed_by, await self._requesters_of(namespace, checkpoint_id)))
+
+    async def _requesters_of(self, namespace: str, checkpoint_id: str) -> set[str]:
+        """Return the tasks that requested a step, and ran from a checkpoint or from its ancestors."""
         lineage = {each.checkpoint["id"] async for each in self._thread.lineage(namespace, checkpoint_id)}
-        tasks = {task for _, path in await self._read() for checkpoint, task in path.items() if checkpoint in lineage}
-        return set[str]().union(*map(self._records.claimed_by, tasks))
+        return {task for _, path in await self._read() for checkpoint, task in path.items() if checkpoint in lineage}
 
     async def _read(self) -> list[tuple[str, dict[str, str]]]:
         """Refresh the records. Return each requested step with the checkpoints and tasks that lead to it."""
@@ -523,9 +597,23 @@ class _Store(BaseCallbackHandler):
             await self._tasks.store()
 
 
-def _run_id(config: RunnableConfig) -> UUID | None:
-    """Return the id of the runnable that has this config."""
-    return getattr(config.get("callbacks"), "parent_run_id", None)
+def _config() -> RunnableConfig:
+    return var_child_runnable_config.get() or {}
+
+
+def _run_id() -> UUID | None:
+    """Return the id of the current runnable."""
+    return getattr(_config().get("callbacks"), "parent_run_id", None)
+
+
+def _routes(result: object) -> set[str]:
+    """Return the nodes that the `Command` and `Send` objects in a result name."""
+    items = cast("list[object]", result if isinstance(result, list | tuple) else [result])
+    nodes = {each.node for each in items if isinstance(each, Send)}
+    for goto in (cast("Any", each).goto for each in items if isinstance(each, Command)):
+        targets = cast("list[str | Send]", goto if isinstance(goto, list | tuple) else [goto])
+        nodes |= {each.node if isinstance(each, Send) else each for each in targets}
+    return nodes
 
 
 def dropped_error(steps: Iterable[str]) -> GraphRunError:

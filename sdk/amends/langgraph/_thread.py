@@ -17,7 +17,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from pydantic import BaseModel
 
 from amends.errors import AmendsError
-from amends.langgraph._internals import routed_nodes, triggers, waiting_tasks
+from amends.langgraph._internals import routed_nodes, sent_nodes, triggers, waiting_tasks
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -82,13 +82,16 @@ class Thread:
             heads.setdefault(each.config.get("configurable", {})["checkpoint_ns"], each)
         return heads
 
-    async def unknown_nodes(self) -> set[str]:
-        """Return the targets of `goto` that LangGraph has ignored, because their graph has no such node."""
+    async def unknown_nodes(self, root_nodes: Iterable[str]) -> set[str]:
+        """Return the targets of `goto` and `Send` that LangGraph ignores, because their graph has no such node."""
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
-        routed, known, passed = set[tuple[str, str]](), set[tuple[str, str]](), set[str | None]()
+        routed, known, passed = set[tuple[str, str]](), {("", node) for node in root_nodes}, set[str | None]()
         async for each in self._saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
             namespace: str = each.config.get("configurable", {})["checkpoint_ns"]
-            known.update((namespace, node) for node in routed_nodes(each.checkpoint["channel_versions"]))
+            seen = (*routed_nodes(each.checkpoint["channel_versions"]), *each.checkpoint["versions_seen"])
+            known.update((namespace, node) for node in seen)
+            if each.checkpoint["id"] in passed or not namespace:
+                routed.update((namespace, node) for node in sent_nodes(each))
             if each.checkpoint["id"] in passed:
                 writes = (channel for _, channel, _ in each.pending_writes or ())
                 routed.update((namespace, node) for node in routed_nodes(writes))

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
-from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -32,6 +31,19 @@ async def test_answer_to_a_skipped_question_does_not_approve_the_next(shop, nest
     graph = shop.chain(lambda _: interrupt("wrap?") if undecided and undecided.pop() else None, asks, subgraph=nested)
     await shop.start(graph := shop.chain(graph) if nested else graph)
     assert questions(await shop.run(graph, YES)) == ["approve?"]
+
+
+@pytest.mark.parametrize("nested", [False, True])
+async def test_refusal_that_a_restarted_node_does_not_ask_for_rolls_back(shop, nested):
+    undecided = [True]
+
+    async def asks_once(state):
+        if undecided and undecided.pop():
+            await (shop.chain(asks, subgraph=True).ainvoke(state) if nested else asks(state))
+
+    await shop.start(graph := shop.chain(asks_once, buys("tea")))
+    run = await shop.run(graph, Command(resume=False))
+    assert (run.status, "n0 restarted and did not ask again" in str(run.error), shop.log) == ("compensated", True, [])
 
 
 @pytest.mark.parametrize("first", ["tea", "car"])
@@ -94,23 +106,6 @@ async def test_plain_answer_that_a_node_gives_its_subgraph_is_not_reused(shop, c
     assert questions(await shop.run(graph, None)) == ["second"]
     run = await shop.run(graph, None)
     assert (run.status, "would reuse" in str(run.error), shop.log) == ("compensated", True, [])
-
-
-@pytest.mark.parametrize(
-    ("static", "inputs", "reason"),
-    [(True, [], "unanswered"), (True, [None], None), (False, [YES, None], "would reuse"), (False, [YES, YES], None)],
-)
-async def test_graph_on_its_own_thread_must_reach_its_end(shop, static, inputs, reason):
-    node = (lambda _: None) if static else asks_twice
-    inner = [shop.chain(node, checkpointer=InMemorySaver(), interrupt_before=["n0"] * static)]
-
-    async def resumes(state):
-        for given in (state, *inputs):
-            await inner[0].ainvoke(given, {"configurable": {"thread_id": "other"}})
-
-    run = await shop.start(shop.chain(resumes, buys("tea")))
-    assert (run.status, shop.log) == (("compensated", []) if reason else ("committed", ["tea"]))
-    assert str(reason) in str(run.error)
 
 
 @pytest.mark.parametrize("nested", [False, True])

@@ -1,12 +1,10 @@
 """A saga commits only the steps that the final state descends from, and only if no waiting node was lost (S3, S4)."""
 
 import asyncio
-from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage
-from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
@@ -182,14 +180,27 @@ async def test_handled_error_keeps_the_steps_before_it(shop):
     assert (run.status, shop.names("s")) == ("committed", ["tea"])
 
 
-async def test_step_in_a_graph_on_another_thread_is_refused(shop):
-    async def outer(state):
-        with suppress(GraphRunError):
-            inner = shop.chain(buys("tea"), checkpointer=InMemorySaver())
-            await inner.ainvoke({}, {"configurable": {"thread_id": "other"}})
+@pytest.mark.parametrize(
+    ("where", "pauses"), [("root", False), ("root", True), (None, False), (None, True), (False, False)]
+)
+async def test_graph_that_comes_back_to_a_step_name_rolls_back(shop, where, pauses):
+    nodes = [buys("seat_1"), buys("seat_2"), *[asks] * pauses, buys("seat_1")]
+    graph = shop.chain(*nodes) if where == "root" else shop.chain(shop.chain(*nodes, checkpointer=where))
+    run = await shop.start(graph)
+    run = await shop.run(graph, Command(resume=True)) if pauses else run
+    assert (run.status, "already called step 'seat_1'" in str(run.error), shop.effects) == ("compensated", True, {})
 
-    run = await shop.start(shop.chain(outer))
-    assert (run.status, "its own thread_id" in str(run.error), shop.log) == ("compensated", True, [])
+
+async def test_error_handler_may_repeat_its_node(shop):
+    errors = [ConnectionError()]
+
+    async def flaky(state):
+        await buy("tea")
+        if errors:
+            raise errors.pop()
+
+    run = await shop.start(shop.chain(flaky, node_options={"error_handler": lambda _: Command(goto="n0")}))
+    assert (run.status, shop.log, errors) == ("committed", ["tea"], [])
 
 
 async def test_parallel_tool_calls_need_their_own_names(shop):

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from itertools import product
 from unittest.mock import patch
 
 import grpc
@@ -158,7 +159,7 @@ async def test_send_branches_need_their_own_names(shop, nested, items, status):
 @pytest.mark.parametrize("checkpointer", [None, True, False])
 @pytest.mark.parametrize("in_a_node", [False, True])
 async def test_subgraph_shares_the_saga_across_a_pause(shop, checkpointer, in_a_node):
-    inner = shop.chain(buys("tea"), buys("tea"), asks, buys("cup"), checkpointer=checkpointer)
+    inner = shop.chain(buys("tea"), asks, buys("cup"), checkpointer=checkpointer)
 
     async def invokes(state):
         await buy("box")
@@ -275,10 +276,24 @@ async def test_cache_skips_no_step_and_no_approval(shop, where):
         assert (run.status, shop.names(saga_id)) == ("committed", ["tea"])
 
 
-@pytest.mark.parametrize("nested", [False, True])
-async def test_goto_to_an_unknown_node_rolls_back(shop, nested):
-    graph = shop.chain(buys("tea"), lambda _: Command(goto="review"), subgraph=nested)
-    run = await shop.start(shop.chain(graph) if nested else graph)
+@pytest.mark.parametrize(
+    ("how", "where"),
+    [
+        *product(["goto", "send"], ["root", None]),
+        *product(["before_a_question"], ["root", None]),
+        *product(["goto", "edge"], [False]),
+    ],
+)
+async def test_route_to_an_unknown_node_rolls_back(shop, how, where):
+    target = "review" if how == "goto" else Send("review", {})
+    builder = StateGraph(State).add_edge(START, "tea")
+    builder.add_sequence([("tea", buys("tea")), ("route", lambda _: None if how == "edge" else Command(goto=target))])
+    if how == "edge":
+        builder.add_conditional_edges("route", lambda _: [target])
+    if how == "before_a_question":
+        builder.add_sequence([("next", lambda _: None), asks]).add_edge("route", "next")
+    graph = builder.compile(shop.saver) if where == "root" else shop.chain(builder.compile(where))
+    run = await shop.start(graph)
     assert (run.status, "no node review" in str(run.error), shop.effects) == ("compensated", True, {})
 
 
@@ -311,10 +326,10 @@ async def test_sync_nodes_block_on_their_steps(shop):
             current_sync_saga()
 
     def invokes(state):
-        shop.chain(plain, subgraph=True).invoke(state)
+        shop.chain(lambda _: buy("pot") and None, subgraph=True).invoke(state)
 
     run = await shop.start(shop.chain(plain, with_its_own_loop, wrong, invokes))
-    assert (run.status, run.error, shop.log) == ("committed", None, ["tea", "cup"])
+    assert (run.status, run.error, shop.log) == ("committed", None, ["tea", "cup", "pot"])
 
 
 async def test_recursion_limit_rolls_back(shop):

@@ -33,7 +33,7 @@ async def test_each_effect_happens_once_or_is_undone(shop, tmp_path):
 @pytest.mark.parametrize("order", [1, -1])
 async def test_claim_is_stored_before_the_next_node_in_any_handler_order(shop, monkeypatch, order):
     """A kill in the next node must not lose the claim, or the resumed run would roll back."""
-    handlers, claimed = Tasks.handlers.fget, []
+    handlers, claimed = Tasks.handlers.func, []
     monkeypatch.setattr(Tasks, "handlers", property(lambda tasks: handlers(tasks)[::order]))
 
     async def reads_claims(state):

@@ -305,11 +305,28 @@ async def test_node_that_streams_its_subgraph_commits(shop):
     assert (run.status, run.values["notes"], shop.log) == ("committed", ["progress"], ["tea"])
 
 
-async def test_paused_subgraph_may_leave_a_join_waiting(shop):
-    builder = StateGraph(State).add_sequence([("a", buys("tea")), asks]).add_node("b", fails).add_node("pay", fails)
-    graph = shop.chain(builder.add_edge(START, "a").add_edge(["a", "b"], "pay").compile())
-    await shop.start(graph)
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
+@pytest.mark.parametrize("sources", [["a"], ["a", "a"], ["a", "asks"]])
+async def test_paused_subgraph_may_leave_joins_waiting_that_began_together(shop, sources):
+    builder = StateGraph(State).add_sequence([("a", buys("tea")), asks]).add_node("b", fails).add_edge(START, "a")
+    for number, source in enumerate(sources):
+        builder.add_node(f"pay{number}", fails).add_edge([source, "b"], f"pay{number}")
+    await shop.start(graph := shop.chain(builder.compile()))
+    run = await shop.run(graph, YES)
+    if "asks" in sources:
+        assert_rolled_back_before_the_cup(shop, run, "defer=True")
+    else:
+        assert (run.status, shop.log) == ("committed", ["tea"])
+
+
+async def test_second_error_of_a_gather_rolls_back_and_names_the_fix(shop):
+    async def gathers(state):
+        futures = [task(fails)(state) for _ in range(2)]
+        await asyncio.wait(futures)
+        with suppress(KeyError):
+            await asyncio.gather(*futures)
+
+    run = await shop.start(shop.chain(buys("tea"), gathers, buys("cup")))
+    assert_rolled_back_before_the_cup(shop, run, "await each task in its own try block")
 
 
 @pytest.mark.parametrize("stop", ["interrupt", "crash"])
