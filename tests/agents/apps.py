@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -19,6 +20,7 @@ from pydantic import BaseModel, Field
 
 from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, current_saga, saga_stage, saga_tool
+from amends.adk._history import REPEATED
 from storefront.pipeline import cancel_order
 from tests.agents.trees import LOOPING, Call, Node, calls_of
 
@@ -163,23 +165,33 @@ class Continuing(Custom):
             await world.may_die()
 
 
+def add_item(item, callback_context, llm_request):
+    llm_request.append_instructions([item])
+
+
 class Looping(Custom):
-    """Gives its child each item in a text, in the state or in its instruction. It may keep its position elsewhere."""
+    """Gives its child each item in a text, in the state, in its instruction or in a variable that a callback reads.
+
+    It may keep its position elsewhere.
+    """
 
     continues: bool
 
     async def _run_async_impl(self, ctx):
-        world, child, way = WORLD[-1], self.sub_agents[0], int(self.name[-1]) % 5
+        world, child, way = WORLD[-1], self.sub_agents[0], int(self.name[-1]) % 7
         for item in (f"{self.name}_a", f"{self.name}_b"):
             if item in world.database:
                 current_saga().keep(*[child.name] * (world.case.resume == "rerun"))
                 continue
+            world.items[child.name] = item[-1]
             if way == 0:
                 yield self.event(ctx).model_copy(update={"content": types.ModelContent(item)})
             elif way == 1:
                 yield self.event(ctx, state_delta={self.name: item})
             elif way == 2:
                 ctx.session.state[self.name] = item
+            elif way > 4:
+                child.before_model_callback = [child.model.see, partial(add_item, item)]
             else:
                 child.instruction = item if way == 3 else lambda context, item=item: item
             is_paused = False
@@ -215,7 +227,7 @@ class Model(BaseLlm):
             responses += is_response and not event.custom_metadata.get("waiting")
             is_end = event.actions.end_of_agent or (responses > self.last() and not self.world.resumes(context))
             if is_end and "@" not in (context.branch or "").rpartition(".")[2]:  # Such a branch has one turn.
-                ended, responses = ended + (responses > 0), 0
+                ended, responses = ended + (responses > 0 and REPEATED not in (event.custom_metadata or {})), 0
         return ended, responses
 
     def last(self):
@@ -236,7 +248,7 @@ class Model(BaseLlm):
         elif self.exit_at and not responses and (ended + 1) % self.exit_at == 0:
             parts = [types.Part.from_function_call(name="exit_loop", args={})]
         elif turn:
-            tag = f"{self.world.tag(self.node.name, self.context)}x{ended}"
+            tag = f"{self.world.tag(self.node.name, self.context)}x{self.world.iteration(self.node.name, ended)}"
             parts = [self.call(each, tag, number) for number, each in enumerate(turn)]
         elif "finish_task" in llm_request.tools_dict:
             parts = [types.Part.from_function_call(name="finish_task", args={"result": "Done."})]

@@ -11,7 +11,7 @@ from google.genai import types
 
 from amends.adk import current_saga, saga_stage, saga_tool
 from tests.agents.chat import Job, Model, agent, effects, hooks, rehearsed, work
-from tests.agents.test_restarts import FORMS, Coded, buy
+from tests.agents.test_restarts import FORMS, Coded
 from tests.agents.test_stages import COMMITTED
 
 pytestmark = pytest.mark.slow
@@ -134,24 +134,6 @@ async def test_prompt_identifies_the_turn_of_an_item_in_a_variable(chat, way, st
     assert await run_loop(chat, way, stop, resume=resume, midway=midway) == (COMMITTED, "abc")
 
 
-@rehearsed
-async def test_preview_of_a_prompt_adds_no_step_and_changes_no_state(chat):
-    choices, seen = iter(["tea", "cup"]), []
-
-    async def choose(callback_context):
-        callback_context.state["choice"] = name = next(choices)
-        await buy(name)
-
-    async def code(state):
-        yield "worker"
-        seen.append(state["choice"])
-
-    buyer = Coded(name="buyer", code=code, sub_agents=[agent("worker", before_agent_callback=choose)])
-    await chat.start(chat.sequence(buyer), True, kill=lambda event: event.actions.end_of_agent)
-    assert (await chat.resume(), effects, seen) == (COMMITTED, ["tea"], ["tea"])
-    assert not list(choices)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("child", "stop"), [("nested", "after a"), ("with approver", "pause"), ("stage", "pause")])
 @pytest.mark.parametrize("midway", [True, False])
@@ -166,13 +148,6 @@ async def test_stage_with_new_input_runs_only_if_its_earlier_turns_are_kept(chat
     (status, reason), done = await run_loop(chat, "state", "after a", "stage", resume=resume)
     assert (status, done) == (("committed", "abc") if resume == "rerun" else ("compensated", "aundo a"))
     assert resume == "rerun" or "gave worker other input" in reason
-
-
-@pytest.mark.parametrize("resume", FORMS)
-@rehearsed
-async def test_turn_that_the_input_does_not_identify_is_skipped_with_a_warning(chat, caplog, resume):
-    await run_loop(chat, "closure", "after a", resume=resume)
-    assert "skips a finished turn of worker" in caplog.text
 
 
 @rehearsed

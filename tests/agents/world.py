@@ -31,7 +31,7 @@ class World:
         self.random = random.Random(seed)
         self.case = Generator(self.random).case()
         self.store, self.process, self.log, self.problems = {}, None, [], []
-        self.effects, self.mails, self.tags = {}, {}, {}
+        self.effects, self.mails, self.tags, self.items = {}, {}, {}, {}
         self.database, self.checkpoints, self.warned = set(), set(), set()
         self.finished, self.counts = Counter(), Counter()
         self.kills_left = self.random.choice([0, 1, 2, 4])
@@ -101,6 +101,11 @@ class World:
             calls = (call for event in self.events() for call in event.get_function_calls())
             return next(call.args["request"] for call in calls if context.branch.endswith(f"@{call.id}"))
         return "t"
+
+    def iteration(self, name, ended):
+        """Return what a model works on. Outside a `LoopAgent`, it makes the same calls if its turn runs again."""
+        is_looped = any(each.name == name and times > 1 for each, times in walk(self.case.tree))
+        return self.items.get(name, ended if is_looped else 0)
 
     def is_waiting(self, name):
         asked = {each.id for each in questions_in(each for each in self.events() if each.author == name)}
@@ -241,6 +246,7 @@ class World:
         self.check(list(self.mails.values()) in ([mails, []] if may_be_unsent else [mails]), f"mails: {self.mails}")
         if status == "compensated":
             self.check(not effects, f"effects remain after the rollback: {effects}")
+            self.excuse_rerun(state.get("saga_reason") or "")
             self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")
             return status
         intended = intended_effects(self.case.tree)
@@ -261,6 +267,13 @@ class World:
         if is_complete and self.case.place in ("workflow", "sequential"):  # An escalation also ends an outer loop.
             self.check(self.counts["next"], "the agent after the sequence never ran")
         return status
+
+    def excuse_rerun(self, reason):
+        """Allow the refusal of a rerun whose model counts a `LoopAgent`'s iterations, or repeats a repeatable call."""
+        if found := re.search(r"started again, and (\w+) .* in a turn that may be finished", reason):
+            below = [each for node, _ in walk(self.case.tree) if node.name == found[1] for each, _ in walk(node)]
+            if any(each.kind == "loop" or any(call.kind == "twice" for call in calls_of(each)) for each in below):
+                self.excuses.add("an uncertain turn")
 
     def check(self, holds, problem):
         if not holds:

@@ -64,8 +64,7 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
                 _move_restored(restored, event)
                 async with run.writing:
                     yield without_transfer(event) if run.ctx.node_path else event
-                if event.get_function_responses() and (calls := stalled.pop(event.branch, None)):
-                    move_to_end(run.ctx.session.events, calls)
+                _expose_stalled(run, stalled, event)
                 if must_stop or await _must_stop(run):
                     return
     except BaseException as error:
@@ -73,6 +72,14 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
             raise
         run.halted = True
     await _check_pause(run)
+
+
+def _expose_stalled(run: Run, stalled: dict[str | None, Event], event: Event) -> None:
+    """Make interrupted calls the newest event once their answer is used. Another agent's rerun does not use it."""
+    if (calls := stalled.get(event.branch)) and event.get_function_responses():
+        is_other = event.author != calls.author and run.restarts.reruns.active
+        if not is_other:
+            move_to_end(run.ctx.session.events, stalled.pop(event.branch))
 
 
 def _move_restored(restored: dict[str, Any], event: Event) -> None:

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from google.adk.events import Event
     from google.adk.sessions import Session
 
-    from amends.adk._prompts import Prompt
-
 Digests = dict[str, str]
 
 
@@ -42,12 +40,10 @@ class Inputs:
 
     Attributes:
         unrecorded: The inputs of the turns that have no event yet, by agent.
-        prompts: The prompts of the turns that have no response yet, by agent.
     """
 
     def __init__(self) -> None:
         self.unrecorded: dict[str, Digests] = {}
-        self.prompts: dict[str, Prompt] = {}
         self._earlier: defaultdict[str, Digests] = defaultdict(dict)
         self._written: defaultdict[str, Digests] = defaultdict(dict)
         self._texts: defaultdict[str, list[str]] = defaultdict(list)
@@ -58,18 +54,23 @@ class Inputs:
 
     def load(self, event: Event) -> None:
         """Read a custom agent's event of an earlier run."""
-        self._earlier[event.author] |= _changes(event)
+        self._earlier[event.author] |= changes_in(event)
 
     def observe(self, event: Event) -> None:
         """Read a custom agent's event of this run."""
-        self._written[event.author] |= _changes(event)
+        self._written[event.author] |= changes_in(event)
         self._texts[event.author] += filter(None, [text_of(event)])
 
     def start(self, agent: str, session: Session) -> None:
         """Note that a custom agent starts."""
         self._texts[agent], self._heard[agent] = [], {}
         if agent not in self._initial:
-            self._initial[agent] = {key: _digest(value) for key, value in session.state.items()}
+            self._initial[agent] = {key: value_digest(value) for key, value in session.state.items()}
+
+    def earlier_keys(self) -> list[str]:
+        """Return the state keys that custom agents wrote in earlier runs and not in this one."""
+        keys = (each.keys() - self._written[name].keys() for name, each in self._earlier.items())
+        return [key.removeprefix("state:") for each in keys for key in each]
 
     def take(self, agent: BaseAgent, callers: Sequence[str], session: Session) -> Input:
         """Return the input of the turn that starts now. `callers` are the custom agents above it, outermost first."""
@@ -86,10 +87,10 @@ class Inputs:
         return Input(earlier | given, given)
 
 
-def _changes(event: Event) -> Digests:
+def changes_in(event: Event) -> Digests:
     others = {OWN_STEPS, *(event.custom_metadata or {}).get(RESTORED, ())}
     changes = event.actions.state_delta.items()
-    return {f"state:{key}": _digest(value) for key, value in changes if key not in others and key[:5] != "temp:"}
+    return {f"state:{key}": value_digest(value) for key, value in changes if key not in others and key[:5] != "temp:"}
 
 
 def _without_event(session: Session, initial: Mapping[str, str], callers: Sequence[str]) -> Digests:
@@ -97,15 +98,15 @@ def _without_event(session: Session, initial: Mapping[str, str], callers: Sequen
     stored = {key: value for each in session.events for key, value in each.actions.state_delta.items()}
     events = (each for each in session.events if each.author not in callers)
     foreign = {key for each in events for key in (each.custom_metadata or {}).get(TEMPORARY, ())}
-    current = {key: _digest(value) for key, value in session.state.items() if key not in foreign}
+    current = {key: value_digest(value) for key, value in session.state.items() if key not in foreign}
     return {
         f"state:{key}": value
         for key, value in current.items()
-        if value != initial.get(key) and not (key in stored and value == _digest(stored[key]))
+        if value != initial.get(key) and not (key in stored and value == value_digest(stored[key]))
     }
 
 
-def _digest(value: object) -> str:
+def value_digest(value: object) -> str:
     try:
         return digest(canonical(value))
     except Exception:  # noqa: BLE001 - an in-memory session can hold any object

@@ -15,8 +15,10 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.adk.events import Event
 
 from amends.adk._append import append_event
-from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, PROMPT, RECEIVED, ancestors
-from amends.adk._restarts import Path, is_custom, path_of
+from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, ancestors
+from amends.adk._inputs import changes_in
+from amends.adk._reruns import ADVICE, CODE, STEP_NAME, fact
+from amends.adk._restarts import Path, custom_children, is_custom, path_of
 from amends.adk._run import DELEGATE, Requester
 from amends.adk._steps import call_of
 from amends.errors import AmendsError
@@ -59,9 +61,14 @@ def _path(agents: tuple[BaseAgent, ...]) -> Path:
     return tuple(path_of(each)[-1] for each in agents)
 
 
+def open_turns(run: Run) -> list[str]:
+    """Return the agents around the running code whose turns record facts."""
+    return custom_children(_path(_RUNNING.get())) if not run.is_decided else []
+
+
 def agent_reached(run: Run, agent: BaseAgent) -> None:
     run.restarts.paths[agent.name] = _path((*_callers(run, agent), agent))
-    if is_custom(agent) and run.ctx.is_resumable:
+    if is_custom(agent):
         run.restarts.inputs.start(agent.name, run.ctx.session)
 
 
@@ -94,9 +101,20 @@ def _requester() -> str:
 
 def step_requested(run: Run, name: str) -> None:
     """Refuse a step of code that has started again and has visibly chosen differently."""
+    reruns, turns = run.restarts.reruns, open_turns(run)
+    has_effect = name not in run.steps.read_only
+    is_new = has_effect and name not in run.requested and name not in run.steps.inherited
     run.requested.add(name)
-    reason = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
-    if reason and not run.is_strict:
+    detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
+    if has_effect:
+        reruns.add(turns, STEP_NAME + name, *[fact(CODE, "step", name)] * (not call_of(name)))
+    # A stage's request may differ only by a time, so its parent must declare that it continues midway.
+    is_refused = call_of(name).startswith("s") and run.restarts.kept.isdisjoint(turns)
+    reason = reruns.judge(turns, name, is_refused=is_refused) if is_new else ""
+    if is_new and not reason and not run.is_strict:
+        for each in filter(reruns.is_judged, reruns.around(turns)):
+            warn(run, f"adds step {name} in a new turn of {each.agent}, and keeps the steps of its finished turns")
+    if reason := reason or ("" if run.is_strict else detour):
         run.failure = run.failure or reason
         raise AmendsError(reason)
 
@@ -169,14 +187,18 @@ async def judge_skipped(run: Run, event: Event | None) -> None:
     skipped, reason = run.restarts.close(event)
     if skipped and run.is_strict:
         reason = f"code that started again did not repeat or keep these steps: {', '.join(skipped)}"
+    elif skipped and (agent := run.restarts.reruns.chose_again):
+        reason = f"{agent} started again and answered differently. The run skipped {', '.join(skipped)}: {ADVICE}"
+    if event and not reason:
+        reason = run.restarts.reruns.check_progress(event.author, changes_in(event).items())
     if reason:
         await run.fail(reason)
     elif skipped:
         warn(run, f"keeps steps that restarted code did not request again: {', '.join(skipped)}")
 
 
-def warn(run: Run, problem: str, advice: str = _USE_RERUN) -> None:
-    log.warning("saga %s %s; %s", run.steps.saga.saga_id, problem, advice)
+def warn(run: Run, problem: str) -> None:
+    log.warning("saga %s %s; %s", run.steps.saga.saga_id, problem, _USE_RERUN)
 
 
 def record_steps(run: Run, event: Event) -> None:
@@ -209,8 +231,14 @@ def _record_inputs(run: Run, event: Event) -> None:
         inputs.observe(event)
     if begun := {name: inputs.unrecorded.pop(name) for name in path if name in inputs.unrecorded}:
         event.custom_metadata = {**(event.custom_metadata or {}), INPUTS: begun}
-    if prompt := inputs.prompts.pop(event.author, None):
-        event.custom_metadata = {**(event.custom_metadata or {}), PROMPT: prompt.digests()}
+    if not run.is_decided:
+        reruns = run.restarts.reruns
+        if event.actions.end_of_agent:
+            run.progress.states.pop(event.author, None)
+        reruns.record(event, custom_children(tuple(path.items())))
+        for name, each in run.restarts.paths.items() if event.actions.agent_state is not None else ():
+            if event.author in dict(each[:-1]):
+                reruns.forget(name)
 
 
 def _owner(requester: Requester, event: Event) -> BaseAgent | None:

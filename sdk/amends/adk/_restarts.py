@@ -23,14 +23,15 @@ from amends.adk._history import (
     INPUTS,
     OWN_STEPS,
     PATH,
-    PROMPT,
     RECEIVED,
+    REPEATED,
     STEP,
     ancestors,
     descendants,
     text_of,
 )
 from amends.adk._inputs import Digests, Inputs
+from amends.adk._reruns import Reruns
 from amends.adk._steps import call_digest, call_of
 
 if TYPE_CHECKING:
@@ -89,6 +90,7 @@ class Restarts:
         self.received: set[str] = set()
         self.kept: set[str] = set()
         self.inputs = Inputs()
+        self.reruns = Reruns()
         self._dropped: dict[str, list[str]] = {}
         """The steps that each custom agent had skipped when it last returned."""
         self._steps: list[str] = []
@@ -100,7 +102,6 @@ class Restarts:
         """The built-in agents that ADK has not ended, and that this run has not reached."""
         self._turns: dict[str, dict[int, Digests]] = {}
         """The input of each recorded turn, by agent and number."""
-        self._prompts: dict[str, dict[int, set[str]]] = {}
         self._entries: Counter[str] = Counter()
         self._requested: list[tuple[_Choice, str]] = []
 
@@ -143,8 +144,7 @@ class Restarts:
         author, actions = event.author, event.actions
         for name, digests in (event.custom_metadata or {}).get(INPUTS, {}).items():
             self._turns.setdefault(name, {}).setdefault(self._ends[name], digests)
-        if prompt := (event.custom_metadata or {}).get(PROMPT):
-            self._prompts.setdefault(author, {}).setdefault(self._ends[author], set(prompt))
+        self.reruns.load(event)
         if dict(path).get(author):
             self.inputs.load(event)
         elif author in dict(path):
@@ -154,7 +154,10 @@ class Restarts:
         is_last = STEP in (event.custom_metadata or {}) or (text_of(event) and not event.get_function_calls())
         if actions.end_of_agent or is_last:
             self._unfinished.pop(author, None)
-        self._ends[author] += bool(actions.end_of_agent)
+        if REPEATED in (event.custom_metadata or {}):
+            self._turns.get(author, {}).pop(self._ends[author], None)
+        else:
+            self._ends[author] += bool(actions.end_of_agent)
         if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
             below = {name for name, each in self.paths.items() if name != author and author in dict(each)}
             self._to_continue -= below
@@ -162,7 +165,7 @@ class Restarts:
                 del self._ends[name]
                 self._unfinished.pop(name, None)
                 self._turns.pop(name, None)
-                self._prompts.pop(name, None)
+                self.reruns.forget(name)
             for each in self._earlier.values():
                 each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
 
@@ -208,10 +211,6 @@ class Restarts:
         entries = self._entries[agent]
         turns = {number - entries: each for number, each in self._turns.get(agent, {}).items()}
         return turns, self._ends[agent] - entries
-
-    def prompts_of(self, agent: str) -> dict[int, set[str]]:
-        """Return the prompts of an agent's recorded turns, numbered as in `turns_of`."""
-        return {number - self._entries[agent]: each for number, each in self._prompts.get(agent, {}).items()}
 
     def pass_turns(self, agent: str, count: int) -> None:
         """Leave finished turns unclaimed."""
@@ -262,10 +261,10 @@ class Restarts:
 
     def leave(self, agent: str) -> list[str] | None:
         """Note that a custom agent has returned. Return its skipped steps, or None if they are already recorded."""
-        before, self._dropped[agent] = self._dropped.get(agent, []), self._skipped(agent)
+        before, self._dropped[agent] = self._dropped.get(agent, []), self.skipped_by(agent)
         return None if before == self._dropped[agent] else self._dropped[agent]
 
-    def _skipped(self, by: str) -> list[str]:
+    def skipped_by(self, by: str) -> list[str]:
         return [name for name, each in self._earlier.items() if any(one.by == by for one in each.choices)]
 
     def _detour(self, choice: _Choice, is_later: Callable[[str], bool]) -> str:
@@ -278,8 +277,13 @@ class Restarts:
         return self._reason(choice.by, is_later) if any(map(is_later, others)) else ""
 
     def _reason(self, by: str, is_later: Callable[[str], bool] = lambda _: False) -> str:
-        steps, who = [name for name in self._skipped(by) if not is_later(name)], by if by in self.paths else "a tool"
+        steps, who = [name for name in self.skipped_by(by) if not is_later(name)], by if by in self.paths else "a tool"
         return f"{who} started again and took another branch. It skipped: {', '.join(steps)}" if steps else ""
+
+
+def custom_children(path: Path) -> list[str]:
+    """Return the agents on a path that a custom agent has run."""
+    return [child for _, child in _pairs(path)]
 
 
 def _pairs(path: Path) -> list[tuple[str, str]]:

@@ -17,7 +17,7 @@ from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDepr
 from google.adk.events import EventActions
 from google.genai import types
 
-from amends.adk._history import USER, ancestors, descendants, text_of, tool_calls
+from amends.adk._history import REPEATED, USER, ancestors, descendants, text_of, tool_calls
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -47,7 +47,7 @@ class Progress:
         if event.actions.escalate:
             self.exits |= {each.name for each in ancestors(agent) if is_loop(each)}
         if event.actions.end_of_agent:
-            self.ends[agent.name] += 1
+            self.ends[agent.name] += REPEATED not in (event.custom_metadata or {})
             self.states.pop(agent.name, None)
             self.exits.discard(agent.name)
             self.returning.discard(agent.name)
@@ -170,6 +170,19 @@ def expose_call(events: list[Event], calls: list[ToolCall], agent: str, callers:
         and last.author == agent
         and any(each.event is last and not (each.responded or each.is_question) for each in calls)
     ):
+        move_to_end(events, last)
+
+
+def expose_turn(events: list[Event], calls: list[ToolCall], agent: str) -> None:
+    """Move the last call, result or answer of an agent's unfinished turn past the reruns of other agents."""
+    own = {each.call.id for each in calls if each.event.author == agent}
+
+    def is_own(event: Event) -> bool:
+        is_answer = event.author == USER and any(each.id in own for each in event.get_function_responses())
+        return is_answer or (event.author == agent and event.content is not None)
+
+    last = next(filter(is_own, reversed(events)), None)
+    if last and (last.get_function_responses() or (last.get_function_calls() and not last.long_running_tool_ids)):
         move_to_end(events, last)
 
 

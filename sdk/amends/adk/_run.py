@@ -6,7 +6,7 @@ import asyncio
 from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from amends._client.effect import describe
 from amends.adk._history import STATE_KEYS
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event, EventActions
+    from google.adk.models.llm_request import LlmRequest
     from google.adk.sessions import Session
 
     from amends._client.client import SagaClient
@@ -54,6 +55,10 @@ class Turn:
     """Whether its last event was partial."""
     tools: set[str] = field(default_factory=set[str])
     """The tools that it has called."""
+    request: LlmRequest | None = None
+    """Its latest request to the model. The callbacks change it in place."""
+    prompt: list[str] | None = None
+    """The texts of its first request before the callbacks, until the response."""
     ended: bool = False
 
 
@@ -219,6 +224,13 @@ def call_event(context: Context) -> Event | None:
         (each for each in events if any(call.id == context.function_call_id for call in each.get_function_calls())),
         None,
     )
+
+
+def written(arguments: dict[str, Any], context: Context) -> dict[str, Any]:
+    """Return the arguments as the model wrote them. A callback may have added values that differ on each attempt."""
+    event = call_event(context)
+    calls = [each for each in event.get_function_calls() if each.id == context.function_call_id] if event else []
+    return calls[0].args or {} if len(calls) == 1 else arguments
 
 
 def identify(context: Context) -> str:

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import cache
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any
 
@@ -22,9 +23,12 @@ from amends.adk._arguments import InvalidInputError
 from amends.adk._history import CONFIRMATION, STEP
 from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
+from amends.adk._own_steps import open_turns
+from amends.adk._reruns import CODE, fact
 from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
 from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
+from amends.adk._turns import cancel_turn, reuse_step
 from amends.adk._values import canonical
 from amends.errors import DefinitionError, DriverReplacedError, SagaNotRunningError
 from amends.v1.saga_pb2 import Saga
@@ -98,8 +102,11 @@ class SagaStage(BaseAgent):
         run = current_run()
         try:
             await _load_follow_ups(run)
-            request = self._confirmed(run, ctx, self._request(run, ctx))
-            event = request if isinstance(request, Event) else await self._call(run, ctx, request)
+            request = self._request(run, ctx)
+            if await self._is_repeat(run, ctx, request):
+                return
+            ready = self._confirmed(run, ctx, request)
+            event = ready if isinstance(ready, Event) else await self._call(run, ctx, ready)
         except (InvalidInputError, StaleInputError) as error:
             await run.fail(invalid := InvalidInputError(run.redact(f"stage {self.name} did not run: {error}")))
             raise invalid from None
@@ -109,6 +116,25 @@ class SagaStage(BaseAgent):
         yield event
 
     _run_live_impl = _run_async_impl
+
+    async def _is_repeat(self, run: Run, ctx: InvocationContext, request: Request) -> bool:
+        """Return whether a rerun repeats a finished turn's request. The stage then has no event, like a skipped one."""
+        reruns = run.restarts.reruns
+        if not (around := reruns.around(open_turns(run))):
+            return False
+        is_own_turn = [each.agent for each in around] == [self.name]
+        asked, run.asked = run.asked, {}
+        is_approved = self.require_confirmation and isinstance(self._confirmed(run, ctx, request), Request)
+        run.asked = asked
+        again = cache(lambda: self._request(run, ctx).build())
+        if not await reuse_step(run, request, again, may_be_due=is_approved or not is_own_turn):
+            if any(each.agent in run.restarts.kept for each in around) and again() == request.build():
+                reruns.add([each.agent for each in around], fact(CODE, self.name, request.call))
+            return False
+        if is_own_turn:
+            reruns.left[self.name] -= not reruns.is_judged(around[0])
+            cancel_turn(run, self.name)
+        return True
 
     def _confirmed(self, run: Run, ctx: InvocationContext, request: Request) -> Request | Event:
         """Return the request that the user has approved, or else a request for confirmation in ADK's format.
@@ -151,6 +177,7 @@ class SagaStage(BaseAgent):
         earlier = sum(is_run_of(self, each) and each.branch == ctx.branch for each in events)
         call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier)
 
+        @cache
         def build() -> Message:
             state.check_request(self.action.method.request, message := self.action.arguments.parse(given))
             return message

@@ -124,6 +124,10 @@ class Result:
     """Whether an earlier call had this result, and nothing ran."""
 
 
+def _value(request: Request, message: Message) -> str:
+    return _short(request.agent, request.action.name, request.action.arguments.key(message, request.written))
+
+
 class Steps:
     """The steps that tools and stages have added to one saga, in this run and earlier ones."""
 
@@ -137,6 +141,8 @@ class Steps:
         self._responses: dict[str, object] = {}
         self.follow_ups: dict[str, Intent] = {}
         """The steps of the stages after the outcome, by the id of their saga."""
+        self.read_only: set[str] = set()
+        """The steps without an effect that tools and stages have added in this run."""
         self._counts: Counter[tuple[str, str]] = Counter()
 
     def number(self, request: Request) -> int:
@@ -165,7 +171,7 @@ class Steps:
         if not request.repeatable and (result := await self._repeat(request, lambda name: name[-15:-7] == first)):
             return result
         message = request.build()
-        value = _short(request.agent, request.action.name, request.action.arguments.key(message, request.written))
+        value = _value(request, message)
 
         def is_equal(name: str) -> bool:
             return name[-23:-15] == value if call_of(name) else self._is_released(request, name, message)
@@ -175,7 +181,16 @@ class Steps:
         if not is_approved:
             return None
         self._requests[name := prefix + value + ending] = pack(message, "request")
+        if request.action.options.get("read_only"):
+            self.read_only.add(name)
         return Result(name, await self._send(request, name))
+
+    def find_equal(self, request: Request, names: list[str]) -> str:
+        """Return the first of these steps that has an equal request and was not rejected, or ""."""
+        tool = slug(request.action.name)
+        names = [name for name in names if name.rpartition("_")[0] == tool and name not in self._rejected]
+        value = _value(request, request.build()) if names else ""
+        return next((name for name in names if name[-23:-15] == value and name in self._requests), "")
 
     def succeeded(self) -> list[str]:
         """Return the names of the steps that have a response, oldest first."""
@@ -217,7 +232,7 @@ class Steps:
             if (name := next(filter(matches, names), None)) is None:
                 return None
             try:
-                return Result(name, await self._send(request, name), repeated=True)
+                return await self.reuse(request, name)
             except StepRejected:
                 continue
 
@@ -233,6 +248,16 @@ class Steps:
         message = request.action.arguments.message.FromString(self._requests[name].value)
         attach(message, table_in_any(self._requests[name]))
         return message
+
+    def differs(self, request: Request, name: str, again: Callable[[], Message]) -> bool:
+        """Return whether a request sets a field to another value than a step had. `again` exposes generated values."""
+        old, new = self._recorded(request, name), request.build()
+        changed = [each.name for each in new.DESCRIPTOR.fields if getattr(old, each.name) != getattr(new, each.name)]
+        second = again() if changed else new
+        return any(getattr(new, each) == getattr(second, each) for each in changed)
+
+    async def reuse(self, request: Request, name: str) -> Result:
+        return Result(name, await self._send(request, name), repeated=True)
 
     async def _send(self, request: Request, name: str) -> object:
         action = request.action

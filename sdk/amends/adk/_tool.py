@@ -13,8 +13,9 @@ from amends.adk._arguments import InvalidInputError
 from amends.adk._copies import check_request, hidden_in
 from amends.adk._history import tool_calls
 from amends.adk._outputs import output_delta
-from amends.adk._run import call_event, current_run, identify
+from amends.adk._run import current_run, identify, written
 from amends.adk._steps import Action, Request, slug
+from amends.adk._turns import reuse_step
 from amends.adk._values import to_json
 from amends.errors import StepRejected
 from amends.results import SagaFailure
@@ -106,7 +107,7 @@ class SagaTool(BaseTool):
             self.action,
             tool_context.agent_name,
             identify(tool_context),
-            _written(args, tool_context),
+            written(args, tool_context),
             cache(lambda: self._build(args, tool_context)),
             repeatable=self._repeatable,
             delegated=run.delegate_of(tool_context.session) is not None,
@@ -115,7 +116,8 @@ class SagaTool(BaseTool):
             _ = run.saga
             if confirmation and not confirmation.confirmed:
                 raise declined(self.name)
-            result = await run.steps.run(request, is_approved=bool(confirmation) or not self._require_confirmation)
+            is_approved = bool(confirmation) or not self._require_confirmation
+            result = await reuse_step(run, request) or await run.steps.run(request, is_approved=is_approved)
         except InvalidInputError as error:
             if not confirmation:
                 return {"error": f"Invalid arguments, so nothing ran: {error}"}
@@ -153,13 +155,6 @@ class SagaTool(BaseTool):
         if (approved := message if shown is None else self.action.arguments.approved(message, shown)) is None:
             raise InvalidInputError(f"the request of {self.name} changed after the user had approved it")
         return approved
-
-
-def _written(arguments: dict[str, Any], context: ToolContext) -> dict[str, Any]:
-    """Return the arguments as the model wrote them. A callback may have added values that differ on each attempt."""
-    event = call_event(context)
-    calls = [each for each in event.get_function_calls() if each.id == context.function_call_id] if event else []
-    return calls[0].args or {} if len(calls) == 1 else arguments
 
 
 def _has_written(context: ToolContext, key: str) -> bool:

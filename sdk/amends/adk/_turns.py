@@ -1,48 +1,65 @@
 """Decides which turn of a sub-agent a restarted custom agent means: a finished one, the unfinished one or a new one.
 
-The custom agent may start from the top or continue midway. Only the input that it gives the sub-agent shows which.
+The custom agent may start from the top or continue midway. If the input that it gives the sub-agent does not show
+which, the turn runs as a rerun, and `Reruns` judges it by the facts that this module collects.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.tools.base_tool import BaseTool
+from google.genai import types
 
 from amends.adk._history import descendants
-from amends.adk._own_steps import warn
-from amends.adk._prompts import builds_prompt, preview, prompt_of
-from amends.adk._run import CURRENT
+from amends.adk._inputs import value_digest
+from amends.adk._own_steps import open_turns
+from amends.adk._reruns import ADVICE, CODE, MODEL, PROGRESS, fact
+from amends.adk._restarts import custom_children
+from amends.adk._run import written
+from amends.errors import AmendsError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.context import Context
+    from google.adk.events import Event
     from google.adk.models.llm_request import LlmRequest
+    from google.adk.models.llm_response import LlmResponse
+    from google.protobuf.message import Message
 
     from amends.adk._inputs import Input
-    from amends.adk._run import Run
-
-_ADVICE = "yield an agent_state after each turn of a loop that continues midway"
-
-
-async def note_prompt(run: Run, agent: BaseAgent, context: Context, request: LlmRequest) -> None:
-    """Keep a turn's first request until its response records the prompt."""
-    has_custom_parent = any(custom for _, custom in run.restarts.paths.get(agent.name, ())[-2:-1])
-    if run.ctx.is_resumable and has_custom_parent and builds_prompt(agent):
-        run.restarts.inputs.prompts[agent.name] = await prompt_of(agent, context.get_invocation_context(), request)
+    from amends.adk._run import Run, Turn
+    from amends.adk._steps import Request, Result
 
 
-async def match_turn(run: Run, agent: BaseAgent, context: Context) -> tuple[bool, str]:
+def match_turn(run: Run, agent: BaseAgent) -> tuple[bool, str]:
     """Pass the finished turns before the one that starts now.
 
     Returns:
         Whether that turn is finished, and a reason to roll back if it can neither run nor be skipped.
     """
-    name, restarts = agent.name, run.restarts
-    if not (run.ctx.is_resumable and (callers := restarts.custom_callers(name))):
+    name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
+    if not (callers := restarts.custom_callers(name)):
         return False, ""
     given = restarts.inputs.take(agent, callers, run.ctx.session)
     if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
         return False, ""
+    reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
+    if not run.ctx.is_resumable:
+        return False, ""
     restarts.inputs.unrecorded[name] = given.whole
+    if reruns.left[name] > 0:
+        _rerun(run, agent, callers[-1])
+        return False, ""
+    return _match(run, agent, given, callers[-1])
+
+
+def _match(run: Run, agent: BaseAgent, given: Input, parent: str) -> tuple[bool, str]:
+    name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
     finished = run.progress.ends[name] if run.ctx.end_of_agents.get(name) else 0
     is_waiting = any(run.is_below(each.owner, name) for each in run.history.calls() if each.is_open or each.is_unused)
     if is_waiting and run.lists_own_steps:  # `Progress` has none then: earlier releases ended an agent that waited.
@@ -51,17 +68,32 @@ async def match_turn(run: Run, agent: BaseAgent, context: Context) -> tuple[bool
         return False, ""
     number, is_certain = _find(run, agent, given, finished, is_waiting=is_waiting)
     if number is None:
-        return False, f"{callers[-1]} started again and gave {name} other input than in its finished turns: {_ADVICE}"
-    if not is_certain and (prompt := await _next_prompt(run, agent, context, number)):
-        number, is_certain = _find_by_prompt(run, agent, given, prompt, number, finished)
-    if number < finished and not is_certain:
-        warn(run, f"skips a finished turn of {name}, although its parent may have meant another turn", _ADVICE)
-    restarts.pass_turns(name, number)
-    if number < finished:
+        return False, f"{parent} started again and gave {name} other input than in its finished turns: {ADVICE}"
+    if not is_certain:
+        reruns.left[name] = finished - (number if number < finished else 0)
+        _rerun(run, agent, parent)
+        if name in run.progress.states and reruns.is_judged(reruns.active[name]):
+            restarts.pass_turns(name, number)
+            restarts.enter(name)  # An unfinished rerun also stands for the turn that it repeats.
+    elif number == finished and name not in restarts.kept:
+        first = next(filter(given.fits, restarts.turns_of(name)[0].values()), given.whole)
+        reruns.progress[name] = [fact(PROGRESS, parent, *each) for each in given.whole.items() - first.items()]
+    restarts.pass_turns(name, number if is_certain or name not in run.progress.states else finished)
+    if is_certain and number < finished:
         run.progress.ends[name] = max(run.progress.ends[name] - number - 1, 0)
         return True, ""
     _forget_ends(run, agent)
     return False, ""
+
+
+def _rerun(run: Run, agent: BaseAgent, parent: str) -> None:
+    run.restarts.reruns.begin(agent.name, parent, is_unfinished=agent.name in run.progress.states)
+
+
+def cancel_turn(run: Run, agent: str) -> None:
+    """Forget a turn that ends without an event."""
+    run.restarts.inputs.unrecorded.pop(agent, None)
+    run.restarts.reruns.cancel(agent)
 
 
 def _forget_ends(run: Run, agent: BaseAgent) -> None:
@@ -98,29 +130,134 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
         number = min(fitting, default=0)
     else:  # With "rerun", the steps of the passed turns roll the saga back.
         return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
-    is_only = sum(map(given.fits, turns.values())) == 1 and (is_on_the_way or len(turns) > 1)
+    is_distinct = len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1
+    is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or (is_on_the_way and _is_fixed(run, agent)))
     return number, number == finished or is_only
 
 
-async def _next_prompt(run: Run, agent: BaseAgent, context: Context, number: int) -> set[str] | None:
-    """Preview the prompt, if turn `number` has recorded one to compare it with."""
-    if not builds_prompt(agent) or number not in run.restarts.prompts_of(agent.name):
+def _has_plugins(run: Run) -> bool:
+    return len(run.ctx.plugin_manager.plugins) > 1  # One is the sequence's own.
+
+
+def _is_fixed(run: Run, agent: BaseAgent) -> bool:
+    """Return whether an agent is only a model with a constant instruction, so that no code can give it an item."""
+    if not isinstance(agent, LlmAgent) or dict(agent)["tools"] or agent.sub_agents or _has_plugins(run):
+        return False
+    callbacks = (value for name, value in agent if name.endswith("_callback"))
+    return not (any(callbacks) or callable(agent.instruction))
+
+
+async def reuse_step(
+    run: Run, request: Request, again: Callable[[], Message] | None = None, *, may_be_due: bool = True
+) -> Result | None:
+    """Return the result of a finished turn's step, if a rerun makes the same repeatable request.
+
+    `again` builds a stage's request once more. For `may_be_due`, see `Reruns.reuse`.
+    """
+    reruns, turns = run.restarts.reruns, open_turns(run)
+    if not (request.repeatable and (name := run.steps.find_equal(request, reruns.reusable(turns)))):
         return None
-    token = CURRENT.set(None)  # A callback must add no step to a turn that may be skipped.
-    try:
-        return await preview(agent, context.get_invocation_context())
-    finally:
-        CURRENT.reset(token)
+    if again and run.steps.differs(request, name, again):
+        return None
+    if request.call.startswith("t") and not request.delegated and run.steps.has_step(request):
+        return None  # ADK replays an interrupted call.
+    if reason := reruns.reuse(turns, name, may_be_due=may_be_due):
+        await run.fail(reason)
+        raise AmendsError(reason)
+    return await run.steps.reuse(request, name)
 
 
-def _find_by_prompt(
-    run: Run, agent: BaseAgent, given: Input, prompt: set[str], guess: int, finished: int
-) -> tuple[int, bool]:
-    """Check the turn that `_find` has guessed, and return as it does."""
-    name, restarts = agent.name, run.restarts
-    turns, prompts = restarts.turns_of(name)[0], restarts.prompts_of(name)
-    equal = [number for number, each in prompts.items() if prompt <= each and given.fits(turns.get(number))]
-    if ahead := [number for number in equal if 0 <= number <= finished]:
-        return (guess if guess in ahead else ahead[0]), len(equal) == 1 < len(prompts)
-    is_new = name in restarts.kept or (_may_run_again(run, agent) and not restarts.is_on_the_way(name))
-    return (finished if is_new else guess), is_new
+def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
+    """Add the facts of a turn's first prompt, and of a model's calls or else its text."""
+    if response.partial or run.is_decided:
+        return
+    name, reruns, turns = turn.agent.name, run.restarts.reruns, open_turns(run)
+    parts = (response.content.parts or []) if response.content else []
+    prompt = _prompt(run, turn.agent, turn.request, turn.prompt) if turn.request and turn.prompt else []
+    turn.prompt = None
+    calls = [_call_digest(each) for part in parts if (each := part.function_call)]
+    text = "".join(part.text for part in parts if part.text and not part.thought)
+    reruns.add(turns, *(fact(CODE, name, each) for each in prompt))
+    reruns.add(turns, *(fact(MODEL, name, each) for each in calls or [text]))
+    acts = any(hasattr(each, "action") for each in getattr(turn.agent, "tools", ()))
+    acts = acts or (name in turns and reruns.has_steps(name))
+    if calls or (acts and not getattr(turn.agent, "output_key", None)):  # Its steps are its choice.
+        return
+    if delegate := run.delegate_of(turn.context.session):  # A crash has lost its earlier answer.
+        reruns.chose_again = name if run.restarts.skipped_by(delegate.call) else reruns.chose_again
+    elif turns or not run.ctx.is_resumable:
+        has_asked = any(each.is_question and each.owner == name for each in run.history.calls())
+        if not has_asked or any(map(reruns.is_judged, reruns.around(turns))):  # It may only have said that it waits.
+            reruns.note_answer(turns, name, text)
+
+
+def _call_digest(call: types.FunctionCall) -> str:
+    return value_digest([call.name, call.args or {}])
+
+
+class RecordedTool(BaseTool):
+    """Stands in for a tool that would ask the user again, and returns the recorded results by the calls' digests."""
+
+    def __init__(self, name: str, results: dict[str, Any]) -> None:
+        super().__init__(name=name, description="")
+        self._results = results
+
+    async def run_async(self, *, args: dict[str, Any], tool_context: Context) -> Any:
+        return self._results[_call_digest(types.FunctionCall(name=self.name, args=written(args, tool_context)))]
+
+
+def reuse_answers(run: Run, turn: Turn, response: LlmResponse) -> None:
+    """Answer the repeated questions of a rerun on the way to an unfinished sub-agent. Each pause would repeat them."""
+    reruns, turns, name = run.restarts.reruns, open_turns(run), turn.agent.name
+    if response.partial or turn.request is None or not reruns.around(turns):
+        return
+    parts = (response.content.parts or []) if response.content else []
+    calls, earlier = [part.function_call for part in parts if part.function_call], run.history.calls()
+    asked = [each.target or each for each in earlier if each.answer is not None and not each.is_unused]
+    results = {each.id: each.response for event in run.history.events() for each in event.get_function_responses()}
+    for tool in {
+        each.name or "" for each in calls if not hasattr(turn.request.tools_dict.get(each.name or ""), "action")
+    }:
+        keys, found = [_call_digest(each) for each in calls if each.name == tool], dict[str, Any]()
+        rerun = reruns.repeating(turns, fact(MODEL, name, keys[0]))
+        if rerun is None or not run.restarts.is_on_the_way(rerun.agent):
+            continue
+        for number, each in enumerate(asked):
+            key = _call_digest(each.call)
+            if each.event.author == name and key in keys and key not in found and number not in rerun.answered:
+                found[key] = results.get(each.call.id)
+                rerun.answered.add(number)
+        if found.keys() == set(keys):
+            turn.request.tools_dict[tool] = RecordedTool(tool, found)
+            reruns.note_reuse(rerun)
+
+
+def note_results(run: Run, event: Event) -> None:
+    """Add the facts of the results that plain and read-only tools have given a model."""
+    reruns, responses = run.restarts.reruns, event.get_function_responses()
+    turns = custom_children(run.restarts.paths[event.author]) if event.author in run.restarts.paths else open_turns(run)
+    for each in responses:
+        if each.id in reruns.plain_calls and turns:
+            reruns.add(turns, fact(CODE, event.author, value_digest([each.name, each.response])))
+    reruns.plain_calls -= {each.id for each in responses}
+
+
+def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) -> list[str]:
+    """Return the texts of a request that code has built: the instruction, and what the callbacks have added."""
+    old, new = Counter(before), Counter(texts_in(request))
+    added = list(new - old)
+    for text in sorted(old - new, key=len, reverse=True):  # A callback has extended or removed it.
+        added = [each.removeprefix(text) if each.startswith(text) else each.removesuffix(text) for each in added]
+    # A template counts only for a parent's state. Other keys may hold what the agent's earlier turns have written.
+    instruction = getattr(agent, "instruction", "")
+    is_built = callable(instruction) or agent.before_agent_callback or _has_plugins(run)
+    is_built = is_built or any(f"{{{key}" in str(instruction) for key in run.restarts.inputs.earlier_keys())
+    return [each.strip() for each in (*before[: bool(is_built)], *added)]
+
+
+def texts_in(request: LlmRequest) -> list[str]:
+    """Return the system instruction, and then the other texts."""
+    system: object = getattr(request.config, "system_instruction", None)
+    contents = [*request.contents, *([system] if isinstance(system, types.Content) else [])]
+    texts = [part.text for each in contents for part in each.parts or [] if part.text]
+    return [system if isinstance(system, str) else "", *texts]

@@ -31,14 +31,23 @@ from amends.adk._own_steps import (
     agent_started,
     is_attached,
     model_called,
+    open_turns,
     record_return,
 )
 from amends.adk._restarts import is_custom
-from amends.adk._resume import expose_call, hide_repeated_texts, is_loop, progress_in, restore_input
+from amends.adk._resume import expose_call, expose_turn, hide_repeated_texts, is_loop, progress_in, restore_input
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
-from amends.adk._turns import match_turn, note_prompt
+from amends.adk._turns import (
+    RecordedTool,
+    cancel_turn,
+    match_turn,
+    note_response,
+    note_results,
+    reuse_answers,
+    texts_in,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,6 +84,8 @@ class Watcher(BasePlugin):
             if run.ctx.is_resumable and isinstance(agent, LlmAgent) and callers:
                 hide_repeated_texts(run.ctx.session.events, run.ctx.invocation_id, agent.name, callers)
                 expose_call(run.ctx.session.events, run.history.calls(), agent.name, callers)
+                if run.restarts.reruns.left and agent.name in run.progress.states:
+                    expose_turn(run.ctx.session.events, run.history.calls(), agent.name)
         elif marker is SKIP:
             _exit_loop(run, agent, callback_context)
         return marker
@@ -100,8 +111,8 @@ class Watcher(BasePlugin):
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
             turn = run.turns.get((callback_context.invocation_id, callback_context.branch, callback_context.agent_name))
-            if turn and not turn.worked and _is_direct(run, callback_context):
-                await note_prompt(run, turn.agent, callback_context, llm_request)
+            if turn and open_turns(run):
+                turn.request, turn.prompt = llm_request, None if turn.worked else texts_in(llm_request)
             _note_work(run, callback_context)
             model_called()
 
@@ -110,6 +121,8 @@ class Watcher(BasePlugin):
         key = (callback_context.invocation_id, callback_context.branch, callback_context.agent_name)
         if (run := CURRENT.get()) and (turn := run.turns.get(key)):
             turn.streaming = bool(llm_response.partial)
+            note_response(run, turn, llm_response)
+            reuse_answers(run, turn, llm_response)
 
     async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
         if (run := CURRENT.get()) is None:
@@ -118,6 +131,9 @@ class Watcher(BasePlugin):
         confirmation = tool_context.tool_confirmation
         if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
             await run.fail(declined(tool.name))
+        is_plain = not isinstance(tool, AgentTool | RecordedTool)
+        if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
+            run.restarts.reruns.plain_calls.add(tool_context.function_call_id)
         outer = run.delegate_of(tool_context.session)
         # Each call has its own task, so this ends with it.
         DELEGATE.set(Delegate(identify(tool_context), outer.actions if outer else tool_context.actions))
@@ -161,6 +177,7 @@ def observe(run: Run, event: Event) -> str:
         run.ctx.agent_states.pop(event.actions.transfer_to_agent, None)  # Otherwise it repeats its own last transfer.
     if keys := [key for key in event.actions.state_delta if key.startswith("temp:")]:
         event.custom_metadata = {**(event.custom_metadata or {}), TEMPORARY: keys}
+    note_results(run, event)
     turn = run.turns.get((event.invocation_id, event.branch, event.author))
     if turn is not None:
         turn.seen = True
@@ -243,10 +260,10 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     agent_reached(run, agent)
     if not is_attached(run, agent) and agent.name not in run.adopted:
         _adopt(run, agent)
-    is_skipped, reason = await match_turn(run, agent, context)
+    is_skipped, reason = match_turn(run, agent)
     marker = SKIP if is_skipped else _hold(run, agent, context)
     if marker is not None:
-        run.restarts.inputs.unrecorded.pop(agent.name, None)
+        cancel_turn(run, agent.name)
     detour = run.restarts.enter(agent.name)
     if reason := reason or ("" if run.is_strict else detour):
         await run.fail(reason)

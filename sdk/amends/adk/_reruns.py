@@ -1,0 +1,211 @@
+"""Judges a turn that runs although it may repeat a finished one.
+
+Each turn under a custom agent records facts: digests of what code gave its models (inputs, prompts, tool results, own
+steps) and of what the models answered. A rerun is a new turn if its first fact that no finished turn has came from
+code. Otherwise it may only repeat steps. Each step is judged before it is sent, so no crash can hide the judgement.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from amends.adk._history import CHOSE_AGAIN, FACTS, REPEATED, text_of
+from amends.adk._steps import digest
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from google.adk.events import Event
+
+CODE, MODEL, STEP_NAME, PROGRESS = "c:", "m:", "s:", "p:"
+"""The prefixes of facts."""
+_JUDGED, _REUSED = "judged", "reused"
+"""Facts about a rerun itself: it began when no turn was unfinished, and it reused a step or an answer."""
+ADVICE = (
+    'if the code starts from the top, use SagaSequence(resume="rerun"); '
+    "if it continues midway, yield an agent_state after each turn"
+)
+
+
+def fact(source: str, *parts: str) -> str:
+    return source + digest(*parts)[:12]
+
+
+@dataclass(slots=True)
+class Rerun:
+    agent: str
+    parent: str
+    reusable: list[str]
+    """The steps of the finished turns that it has not reused."""
+    answered: set[int] = field(default_factory=set[int])
+    """The numbers of the earlier calls whose answers it has reused."""
+
+
+class Reruns:
+    """The facts of the turns under custom agents, and the reruns in progress. Each is keyed by its agent's name.
+
+    Attributes:
+        left: How many more turns of an agent may repeat a finished one.
+        progress: The state changes of an earlier run that are the only sign that an agent's turn is new.
+        chose_again: An agent whose model has given another answer to the same input, which its parent may act on.
+        plain_calls: The ids of the tool calls whose results come from code and not from a step's effect or a model.
+    """
+
+    def __init__(self) -> None:
+        self.active: dict[str, Rerun] = {}
+        self.left: Counter[str] = Counter()
+        self.progress: dict[str, list[str]] = {}
+        self.chose_again = ""
+        self.plain_calls: set[str | None] = set()
+        self._finished: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        self._current: defaultdict[str, list[str]] = defaultdict(list)
+        self._unrecorded: defaultdict[str, list[str]] = defaultdict(list)
+        self._earlier: defaultdict[str, set[str]] = defaultdict(set)
+        """The facts that led to a text in earlier runs, even in an unfinished turn."""
+        self._answers: defaultdict[str, set[str]] = defaultdict(set)
+        """The texts of each agent in earlier runs."""
+        self._trusted: dict[str, str] = {}
+        """The entries of `progress` that have let a turn add a step, with its agent."""
+        self._is_choice_recorded = False
+        self._continuing: set[str] = set()
+        """The custom agents that have begun a new turn in place of a finished one."""
+        self._reusing: set[str] = set()
+        """The custom agents whose reruns have reused a repeatable step or an answer."""
+
+    def load(self, event: Event) -> None:
+        """Read an event of an earlier run."""
+        metadata = event.custom_metadata or {}
+        for name, facts in metadata.get(FACTS, {}).items():
+            self._current[name] += facts
+            self._trusted |= {each: name for each in facts if each.startswith(PROGRESS)}
+        if (text := text_of(event)) and not event.get_function_calls():
+            self._answers[event.author].add(text)
+            for name, facts in self._current.items():
+                self._earlier[name].update(facts)
+        self.chose_again = metadata.get(CHOSE_AGAIN, self.chose_again)
+        if event.actions.end_of_agent:
+            self._end(event)
+
+    def forget(self, agent: str) -> None:
+        """Drop an agent's turns, because an agent above it has recorded its position."""
+        for each in (self._finished, self._current, self._unrecorded, self._answers, self.active, self.left):
+            each.pop(agent, None)
+
+    def add(self, agents: Iterable[str], *facts: str) -> None:
+        for name in agents:
+            unseen = [each for each in dict.fromkeys(facts) if each not in self._current[name]]
+            self._current[name] += unseen
+            self._unrecorded[name] += unseen
+
+    def record(self, event: Event, agents: Iterable[str]) -> None:
+        """Store the new facts of the turns around an event, and whether it ends a turn that only repeated another."""
+        metadata, name = dict[str, object](), event.author
+        if facts := {each: found for each in agents if (found := self._unrecorded.pop(each, None))}:
+            metadata[FACTS] = facts
+        if event.actions.end_of_agent and (rerun := self.active.pop(name, None)) and self.is_judged(rerun):
+            if self._is_new(rerun):
+                self.left[name] = 0
+            else:
+                metadata[REPEATED] = True
+                if self._first_change(name) == MODEL and not self.has_steps(name):  # It may choose with a plain tool.
+                    self.chose_again = name
+        if self.chose_again and not self._is_choice_recorded:
+            metadata[CHOSE_AGAIN], self._is_choice_recorded = self.chose_again, True
+        if metadata:
+            event.custom_metadata = {**(event.custom_metadata or {}), **metadata}
+        if event.actions.end_of_agent:
+            self._end(event)
+
+    def _end(self, event: Event) -> None:
+        facts = self._current.pop(event.author, [])
+        self.progress.pop(event.author, None)
+        if REPEATED not in (event.custom_metadata or {}):
+            self._finished[event.author] |= dict.fromkeys(facts)
+
+    def note_answer(self, agents: Iterable[str], agent: str, text: str) -> None:
+        """Note a model's text that code may act on. `agents` are the turns around it."""
+        facts = (one for each in agents for one in self._current[each] if one not in self._earlier[each])
+        is_asked_again = not self._continuing and not any(each.startswith(CODE) for each in facts)
+        if is_asked_again and self._answers[agent] and text not in self._answers[agent]:
+            self.chose_again = agent
+
+    def check_progress(self, parent: str, changes: Iterable[tuple[str, str]]) -> str:
+        """Return a reason if a custom agent repeats a state change that was taken for a sign of its progress."""
+        if agent := next(filter(None, (self._trusted.get(fact(PROGRESS, parent, *each)) for each in changes)), ""):
+            return _reason(Rerun(agent, parent, []), "has added a step")
+        return ""
+
+    def begin(self, agent: str, parent: str, *, is_unfinished: bool) -> None:
+        """Start a rerun. One that continues an ordinary unfinished turn is not judged, and repeats no turn."""
+        steps = [each.removeprefix(STEP_NAME) for each in self._finished[agent] if each.startswith(STEP_NAME)]
+        rerun = self.active[agent] = Rerun(agent, parent, steps)
+        if not is_unfinished:
+            self.add([agent], _JUDGED)
+        self.left[agent] -= self.is_judged(rerun)
+        self._reusing |= {parent} if _REUSED in self._current[agent] else set()
+
+    def cancel(self, agent: str) -> None:
+        """Drop a turn that has had no event."""
+        self.active.pop(agent, None)
+        unrecorded = self._unrecorded.pop(agent, [])
+        self._current[agent] = [each for each in self._current[agent] if each not in unrecorded]
+
+    def around(self, agents: Iterable[str]) -> list[Rerun]:
+        return [self.active[name] for name in agents if name in self.active]
+
+    def has_steps(self, agent: str) -> bool:
+        return any(each.startswith(STEP_NAME) for each in (*self._finished[agent], *self._current[agent]))
+
+    def is_judged(self, rerun: Rerun) -> bool:
+        return _JUDGED in self._current[rerun.agent]
+
+    def _first_change(self, agent: str) -> str:
+        """Return the source of the first difference from the finished turns. Earlier releases recorded no facts."""
+        known = self._finished[agent]
+        changes = (each[:2] for each in self._current[agent] if known and each not in known)
+        return next((each for each in changes if each in (CODE, MODEL)), "")
+
+    def _is_new(self, rerun: Rerun) -> bool:
+        if self._first_change(rerun.agent) == CODE and not self.chose_again:
+            self._continuing.add(rerun.parent)
+        return rerun.parent in self._continuing
+
+    def reusable(self, agents: Iterable[str]) -> list[str]:
+        """Return the steps that stand for an equal repeatable request, unless the turn is known to be new."""
+        reruns = (each for each in self.around(agents) if not (self.is_judged(each) and self._is_new(each)))
+        return [name for each in reruns for name in each.reusable]
+
+    def reuse(self, agents: Iterable[str], step: str, *, may_be_due: bool) -> str:
+        """Note a reused step. Return a reason to roll back if an unfinished turn may need that effect again."""
+        for rerun in (each for each in self.around(agents) if step in each.reusable):
+            if may_be_due and not self.is_judged(rerun):
+                return _reason(rerun, f"repeats the request of step {step}")
+            rerun.reusable.remove(step)
+            self.note_reuse(rerun)
+        return ""
+
+    def note_reuse(self, rerun: Rerun) -> None:
+        self._reusing.add(rerun.parent)
+        self.add([rerun.agent], _REUSED)
+
+    def repeating(self, agents: Iterable[str], call: str) -> Rerun | None:
+        """Return a rerun that is not known to be new, if a finished turn has the fact of this call."""
+        reruns = (each for each in self.around(agents) if self.is_judged(each) and not self._is_new(each))
+        return next((each for each in reruns if call in self._finished[each.agent]), None)
+
+    def judge(self, agents: Sequence[str], step: str, *, is_refused: bool) -> str:
+        """Return a reason to roll back in place of a new effect. With `is_refused`, even a new turn may not have it."""
+        for rerun in filter(self.is_judged, self.around(agents)):
+            if is_refused or not self._is_new(rerun) or rerun.parent in self._reusing:
+                return _reason(rerun, f"requests the new step {step}")
+        for name in agents:
+            if name in self.progress and self._first_change(name) != CODE:
+                self._trusted |= dict.fromkeys(self.progress[name], name)
+                self.add([name], *self.progress[name])
+        return ""
+
+
+def _reason(rerun: Rerun, problem: str) -> str:
+    return f"{rerun.parent} started again, and {rerun.agent} {problem} in a turn that may be finished: {ADVICE}"
