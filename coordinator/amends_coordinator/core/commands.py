@@ -88,11 +88,15 @@ class Terminate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Signal:
-    """Deliver a signal to a step that waits for one. `payload` is serialized deterministically."""
+    """Deliver a signal to a step that waits for one. `payload` is serialized deterministically.
+
+    `is_paused` says that the saga's timers are stopped after a restore.
+    """
 
     at: EventContext
     step: StepName
     payload: bytes
+    is_paused: bool = False
 
 
 Command: TypeAlias = Signal | RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate

@@ -106,8 +106,18 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
         action = draft.move(action, IntentMove.QUEUE)
     if action.state not in ACCEPTS_SIGNAL:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} is already {action.state}")
+    if _has_timed_out(draft, step, action) and not signal.is_paused:
+        raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"the wait of step {step.name} has timed out")
     draft.put(action, response=signal.payload)
     return True
+
+
+def _has_timed_out(draft: Draft, step: StepPlan, action: Intent) -> bool:
+    """The driver may notice a timeout much later. A timeout that only opens a dead letter leaves the wait open."""
+    is_late = (
+        action.state is WAITING and action.next_attempt_time is not None and action.next_attempt_time <= draft.at.now
+    )
+    return is_late and (step.best_effort or not draft.plan.is_forward_only(step.name))
 
 
 def _queued(draft: Draft, step: StepPlan) -> Intent | None:
@@ -148,7 +158,7 @@ def _schedule(draft: Draft, action: Intent) -> None:
 
 
 def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Intent) -> Failure | None:
-    """A stored signal wins over the timeout, however late the driver sees it (S12)."""
+    """A stored signal was in time, so it wins over the timeout, however late the driver sees it (S12)."""
     latest = Instant(draft.at.now + signal.timeout_us)
     if action.response is not None:
         if signal.rejects is not None and signal.rejects(action.response):

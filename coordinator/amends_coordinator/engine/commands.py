@@ -205,6 +205,8 @@ class CommandRunner:
             if stored is None:
                 return None
             command = make_command()
+            if isinstance(command, Signal) and stored.paused_time is not None:
+                command = replace(command, is_paused=True)
             decision = decide_command(stored.saga if stored.paused_time is None else with_doubt(stored.saga), command)
             if isinstance(command, Signal) and not decision.changed:
                 return stored
