@@ -221,9 +221,10 @@ def _tune_gc() -> None:
 def _tune_malloc() -> None:
     """Make glibc return large buffers at once. By default, each thread keeps up to 64 MiB after a large response."""
     if platform.libc_ver()[0] == "glibc":
-        mallopt, trim_threshold, mmap_threshold = ctypes.CDLL(None).mallopt, -1, -3  # from malloc.h
+        mallopt, trim_threshold, mmap_threshold, arena_max = ctypes.CDLL(None).mallopt, -1, -3, -8  # from malloc.h
         mallopt(trim_threshold, 8 << 20)
         mallopt(mmap_threshold, 2 << 20)  # above the default payload limit, because mapped pages cost page faults
+        mallopt(arena_max, 1)  # otherwise one thread cannot reuse the payload buffers that another has freed
 
 
 def main(

@@ -165,8 +165,8 @@ class Settings(BaseSettings):
     """The maximum number of sagas in memory, at most half of them for one participant. Others wait in the ledger."""
 
     max_running_bytes: int = Field(default=96 << 20, ge=1 << 20, le=1 << 40)
-    """The total size of the sagas in memory, a third of it for sagas above 64 KiB. Others wait in the ledger. One saga
-    may exceed it. It also bounds the large requests that wait for their turn.
+    """The total size of the sagas in memory, up to two thirds of it for sagas above 64 KiB. Others wait in the ledger.
+    One saga may exceed it. It also bounds the large requests that wait for their turn.
     """
 
     max_watchers: int = Field(default=1_000, ge=1, le=100_000)

@@ -2,23 +2,32 @@
 
 The node that receives a request becomes the saga's owner, so nodes never forward requests. While another node has a
 call in flight, the request waits for that attempt to end.
+
+A request never waits for room in the memory budget, because the sagas that fill it may run for long. Instead, requests
+load only a few large sagas at once, and one that does not fit leaves again once its request is stored. Its next call
+then waits in the ledger like that of a declared saga, which suspends the idle timeout. A heartbeat needs only an
+outline.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING, TypeGuard
 
+from amends_coordinator.core import guards
+from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.client import ClientSession, KeepAlive
+from amends_coordinator.core.model.client import AddStep, ClientSession, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.engine.byte_semaphore import ByteSemaphore
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.ports.engine import SagaBusyError, StoppingError, UnknownSagaError
 from amends_coordinator.ports.ledger import NewSaga
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, ROW_BYTES, saga_bytes, step_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,7 +46,10 @@ RETRY_DELAY_S = 0.05
 BUSY_TIMEOUT_S, HEARTBEAT_BUSY_TIMEOUT_S = 3.0, 0.5
 """How long a request waits for its saga. Past the client's deadline, the client would take this node for dead."""
 
-_BUSY = "busy on another node or its driver is restarting"
+LOADING_FRACTION = 0.25
+"""The large sagas that requests are loading total at most this fraction of `max_running_bytes`."""
+
+_BUSY = "busy on another node, its driver is restarting, or it waits for memory"
 _PAUSED = "paused after a restore until an operator releases the hold on everything"
 
 
@@ -52,6 +64,8 @@ class ClientRunner:
         self._catalog = catalog
         self._supervisor = supervisor
         self._watch_hub = watch_hub
+        self._loading = ByteSemaphore(int(context.settings.max_running_bytes * LOADING_FRACTION))
+        self._queued_calls = asyncio.Lock()  # only one waits for `_loading`, so commits and reports pass the others
 
     def new_token(self) -> str:
         return self._ids.token()
@@ -85,12 +99,15 @@ class ClientRunner:
             started = await self._context.ledger.start(new)
             if started.started:
                 self._context.telemetry.saga_started(started.stored.saga)
-                await self._supervisor.adopt(started.stored)
+                await self._supervisor.adopt(started.stored, is_admitted=False)
                 if (driver := self._supervisor.driver(saga.id)) is not None:
                     driver.expect_request()
         finally:
             self._supervisor.end_insert(saga.id)
-        return started.stored
+        if started.started or not _is_large(started.stored):
+            return started.stored
+        del started  # the response may wait for its turn
+        return _found(saga.id, await self._context.ledger.load_outline(saga.id))
 
     def loaded_definition_name(self, saga_id: SagaId) -> str | None:
         driver = self._supervisor.driver(saga_id)
@@ -100,59 +117,144 @@ class ClientRunner:
         driver = self._supervisor.driver(saga_id)
         if driver is not None and driver.stored.saga.client is not None and step in driver.stored.saga.plan.by_name:
             return driver.stored
-        return _client_driven(saga_id, await self._context.ledger.load(saga_id))
+        return _client_driven(saga_id, await self._context.ledger.load_outline(saga_id))
 
     async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
         clock, delay_s = self._context.clock, RETRY_DELAY_S
         end_s = clock.elapsed_s() + (HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S)
         while True:
             self._require_running()
-            is_paused = not self._supervisor.holds(saga_id) and (await self._load(saga_id)).paused_time is not None
-            if (driver := self._supervisor.driver(saga_id)) is not None:
-                _client_driven(saga_id, driver.stored)
-                if (stored := await driver.submit(request)) is not None:
-                    return stored
+            if self._supervisor.holds(saga_id):
+                stored, is_paused = await self._deliver(saga_id, request), False
+            else:
+                stored, is_paused = await self._load_and_deliver(saga_id, request, end_s)
+            if stored is not None:
+                return stored
             if (left_s := end_s - clock.elapsed_s()) < RETRY_DELAY_S:
                 raise SagaBusyError(f"saga {saga_id} is {_PAUSED if is_paused else _BUSY}; try again")
             await asyncio.sleep(min(delay_s, left_s))
             delay_s *= 2
 
     async def submit_and_wait(
-        self, saga_id: SagaId, request: ClientRequest, *, until: Callable[[Saga], bool], timeout_s: float
+        self,
+        saga_id: SagaId,
+        request: ClientRequest,
+        *,
+        until: Callable[[Saga], bool],
+        timeout_s: float,
+        on_stored: Callable[[], None] = lambda: None,
     ) -> StoredSaga:
+        stored = await self.submit(saga_id, request)
+        del request
+        on_stored()
+        if until(stored.saga) or timeout_s <= 0 or self._supervisor.stopping:
+            return stored
+        size_bytes = stored.saga.payload_bytes
         with self._watch_hub.subscribe(saga_id, until) as subscription:
-            stored = await self.submit(saga_id, request)
+            subscription.reloads = True
             subscription.offer(stored)
-            if not (self._supervisor.stopping or until(stored.saga)):
-                with suppress(TimeoutError, StoppingError):
-                    async with asyncio.timeout(timeout_s):
-                        await subscription.newer_than(0)
-            return subscription.latest or stored
+            if (driver := self._supervisor.driver(saga_id)) is not None and driver.version > stored.version:
+                subscription.offer(driver.stored)
+            del stored, driver
+            with suppress(TimeoutError, StoppingError):
+                async with asyncio.timeout(timeout_s):
+                    await subscription.newer_than(0)
+            if subscription.latest is not None:
+                return subscription.latest
+        async with self._queued_calls:
+            await self._loading.acquire(size_bytes)
+        try:
+            return _client_driven(saga_id, await self._context.ledger.load(saga_id))
+        finally:
+            self._loading.release(size_bytes)
 
-    async def _load(self, saga_id: SagaId) -> StoredSaga:
-        """Start a driver if this node can own the saga, and return the saga as it was loaded.
+    async def _deliver(self, saga_id: SagaId, request: ClientRequest, *, is_loaded: bool = False) -> StoredSaga | None:
+        """Return the saga once its driver has applied a request, or None if the request must be tried again."""
+        if (driver := self._supervisor.driver(saga_id)) is None:
+            return None
+        saga = _client_driven(saga_id, driver.stored).saga
+        if self._context.memory.must_not_grow(saga_id) and not is_loaded and _adds_large_call(request, saga):
+            return None
+        return await driver.submit(request)
 
-        A full node admits the saga too. Otherwise its heartbeats would fail and the saga would roll back (S12).
-        """
-        stored = _client_driven(saga_id, await self._context.ledger.load(saga_id))
+    async def _load_and_deliver(
+        self, saga_id: SagaId, request: ClientRequest, end_s: float
+    ) -> tuple[StoredSaga | None, bool]:
+        """Like `_deliver`, for a saga that is not in memory. Also return whether the saga is paused."""
+        stored = await self._take_over(saga_id)
+        if stored.paused_time is not None or stored.owner != self._context.node:
+            return None, stored.paused_time is not None
+        if not _is_large(stored):
+            await self._supervisor.adopt(stored, is_admitted=False)
+        if self._supervisor.holds(saga_id) or self._supervisor.stopping:
+            return await self._deliver(saga_id, request), False
+        if self._record_heartbeat(stored.saga, request, end_s):
+            return stored, False
+        size_bytes = saga_bytes(stored.saga) + stored.omitted_bytes
+        del stored
+        try:
+            async with asyncio.timeout(end_s - self._context.clock.elapsed_s()):
+                async with self._queued_calls if _is_call(request) else nullcontext():
+                    await self._loading.acquire(size_bytes)
+        except TimeoutError:
+            return None, False
+        try:
+            if is_loaded := not self._supervisor.holds(saga_id):
+                stored = _client_driven(saga_id, await self._context.ledger.load(saga_id))
+                if stored.owner == self._context.node and stored.paused_time is None:
+                    await self._supervisor.adopt(stored, is_admitted=False)
+            return await self._deliver(saga_id, request, is_loaded=is_loaded), False
+        finally:
+            self._loading.release(size_bytes)
+
+    async def _take_over(self, saga_id: SagaId) -> StoredSaga:
+        """Become a saga's owner if possible, and return its outline."""
+        stored = _client_driven(saga_id, await self._context.ledger.load_outline(saga_id))
         if stored.paused_time is not None:
             return stored
         # After a node dies, all its clients poll here. Futile takeovers would occupy the ledger's writer.
         is_calling = any(intent.in_flight and not intent.by_client for intent in stored.saga.intents)
         if stored.owner is None or (stored.owner != self._context.node and not is_calling):
-            stored = _client_driven(saga_id, await self._context.ledger.take_over(saga_id))
-        if stored.owner == self._context.node:
-            await self._supervisor.adopt(stored)
+            return _client_driven(saga_id, await self._context.ledger.take_over(saga_id))
         return stored
+
+    def _record_heartbeat(self, outline: Saga, request: ClientRequest, end_s: float) -> bool:
+        """Keep the idle timeout from expiring while a request waits. Return whether that completes the request."""
+        session, at = outline.client, self._context.event_context()
+        if not isinstance(request, Resume | Report):
+            require_driver(outline, request.driver)
+        if session is None or not guards.abort_applies(outline):
+            return isinstance(request, KeepAlive)
+        # The ledger must name this node, or the previous one could take the saga back and find it idle.
+        is_complete = isinstance(request, KeepAlive) and session.node == at.node and not session.restored
+        wait_s = 0.0 if is_complete else end_s - self._context.clock.elapsed_s()
+        return self._context.heartbeats.record(outline, at, wait_s=wait_s) and is_complete
 
     def _require_running(self) -> None:
         if self._supervisor.stopping:
             raise StoppingError("this coordinator is stopping and takes no new work")
 
 
-def _client_driven(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
+def _is_large(stored: StoredSaga) -> bool:
+    return stored.omitted_bytes > 0 or saga_bytes(stored.saga) > LARGE_BYTES
+
+
+def _is_call(request: ClientRequest) -> TypeGuard[AddStep]:
+    return isinstance(request, AddStep) and request.step.role is StepRole.CALL
+
+
+def _adds_large_call(request: ClientRequest, saga: Saga) -> bool:
+    return _is_call(request) and request.step.name not in saga.plan.by_name and step_bytes(request.step) > 4 * ROW_BYTES
+
+
+def _found(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
     if stored is None:
         raise UnknownSagaError(saga_id)
+    return stored
+
+
+def _client_driven(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
+    stored = _found(saga_id, stored)
     if stored.saga.client is None:
         raise CommandRefusedError(
             Refusal.NOT_CLIENT_DRIVEN,

@@ -38,7 +38,8 @@ WAIT_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.C
 class Subscription:
     """One reader's view of a saga. Only the latest version is kept, so a slow reader holds one saga in memory.
 
-    With `takes_outlines`, a version may lack large payloads, as from `Ledger.load_outline`.
+    With `takes_outlines`, a version may lack large payloads, as from `Ledger.load_outline`. With `reloads`, the
+    reader can load the saga again, so a large version that it does not wait for is not kept.
     """
 
     def __init__(self, wakes: Callable[[Saga], bool], *, takes_outlines: bool) -> None:
@@ -56,16 +57,12 @@ class Subscription:
             self.latest, self.version = stored, stored.version
             if self._wakes(stored.saga):
                 self._changed.set()
+            elif self.reloads and stored.saga.payload_bytes > LARGE_BYTES:
+                self.latest = None  # a saga that leaves memory must not stay there for its waiters
 
     def forget(self, version: int) -> None:
         """Release the saga if the reader is done with the latest version."""
         if self.version <= version:
-            self.latest = None
-
-    def shed(self) -> None:
-        """Release a large version that the reader does not wait for, if the reader can load it again."""
-        latest = self.latest
-        if self.reloads and latest and latest.saga.payload_bytes > LARGE_BYTES and not self._wakes(latest.saga):
             self.latest = None
 
     def fail(self, error: Exception) -> None:
@@ -206,9 +203,6 @@ class WatchHub:
         if not ids:
             self._schedule_poll()
             return
-        for saga_id in ids:  # A saga that has left memory must not stay there for its waiters.
-            for subscription in self._subscriptions[saga_id]:
-                subscription.shed()
         start = bisect_right(ids, self._cursor)
         batch = (ids[start:] + ids[:start])[:POLL_BATCH_SIZE]
         self._cursor = batch[-1]

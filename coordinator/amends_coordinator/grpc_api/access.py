@@ -182,7 +182,7 @@ def _reveals(principal: Principal, method: str, data: object, context: Context) 
         return False
     if Role.OPERATOR not in principal.roles:
         raise PermissionDeniedError(f"{principal.name} needs the operator role to reveal redacted fields")
-    saga_id = getattr(_parse(method, data), "saga_id", "") if isinstance(data, bytes) else ""
+    saga_id = getattr(_parse(method, data), "saga_id", "") if isinstance(data, bytes | bytearray) else ""
     _log.info("redacted fields revealed", principal=principal.name, method=method, saga=quote(saga_id))
     return True
 
@@ -191,7 +191,7 @@ def _header(context: Context, name: str) -> list[str]:
     return [str(value) for key, value in context.invocation_metadata() or () if key == name]
 
 
-def _parse(method: str, data: bytes) -> Any:  # Any: the request type depends on the method
+def _parse(method: str, data: bytes | bytearray) -> Any:  # Any: the request type depends on the method
     return parse_request(_request_class(method), data)
 
 

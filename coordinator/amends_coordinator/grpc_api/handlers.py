@@ -48,6 +48,25 @@ Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Method: TypeAlias = "Callable[[Any, Context], Awaitable[Message | bytes]]"
 Streaming: TypeAlias = "Callable[[Any, Context], AsyncGenerator[Message | bytes]]"
 
+CLEARED_BYTES = 16 << 10
+"""A larger request is passed on in a buffer that is cleared after parsing, because its call may wait for long."""
+
+
+def reading_in_turn(handler: grpc.RpcMethodHandler[Any, Any], budget: RequestBudget) -> grpc.RpcMethodHandler[Any, Any]:
+    """Serve a unary method as a client-streaming one, which looks the same on the wire but chooses when to read."""
+    behaviour: Any = handler.unary_unary
+
+    async def handle(_: object, context: Context) -> object:
+        data = await budget.read(context)
+        if not isinstance(data, bytes):
+            raise asyncio.CancelledError  # the call has ended, or gRPC has refused the request's size
+        if len(data) > CLEARED_BYTES:
+            data = bytearray(data)
+        return await behaviour(data, context)
+
+    untyped: Any = handle  # Any: the stubs only describe sync handlers
+    return grpc.stream_unary_rpc_method_handler(untyped)
+
 
 def service_handler(service: ServiceDescriptor, servicer: object, boundary: RequestBoundary) -> grpc.GenericRpcHandler:
     """Build the handler of a service. Methods that `servicer` lacks return UNIMPLEMENTED.
@@ -110,15 +129,21 @@ def _handler(
 def _unary(name: str, implementation: Method, method: MethodDescriptor, boundary: RequestBoundary) -> Any:
     request_class = GetMessageClass(method.input_type)
 
-    async def handle(data: bytes, context: Context) -> bytes:
+    def parse(data: bytes | bytearray) -> Message:
+        request = parse_request(request_class, data)
+        if isinstance(data, bytearray):
+            data.clear()
+        return request
+
+    async def handle(data: bytes | bytearray, context: Context) -> bytes:
         try:
             boundary.tracker.enter()
             try:
                 if len(data) <= SMALL_BYTES:
-                    response = await implementation(parse_request(request_class, data), context)
+                    response = await implementation(parse(data), context)
                 else:
-                    async with boundary.large_requests.admitted(len(data)):
-                        response = await implementation(parse_request(request_class, data), context)
+                    async with boundary.large_requests.admitted(len(data), context.peer()):
+                        response = await implementation(parse(data), context)
                 return serialize_response(response, context, boundary.unstated_limit_bytes)
             finally:
                 boundary.tracker.leave()
@@ -156,10 +181,10 @@ def _unimplemented(name: str, boundary: RequestBoundary) -> Any:
     return handle
 
 
-def parse_request(request_class: type[Request], data: bytes) -> Request:
+def parse_request(request_class: type[Request], data: bytes | bytearray) -> Request:
     """Parse a request, or raise `InvalidRequestError`."""
     try:
-        request = request_class.FromString(data)
+        request = request_class.FromString(bytes(data))
     except DecodeError:
         wanted = request_class.DESCRIPTOR.full_name
         raise InvalidRequestError((Violation("", f"the request is not a valid {wanted}"),)) from None

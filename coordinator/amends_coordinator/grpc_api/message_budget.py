@@ -2,34 +2,58 @@
 
 A read holds its saga, the serialized response and gRPC's copy of that until the client has received it. A request takes
 about five times its size while it is served, but only its own size while it waits.
+
+gRPC does not tell a request's size before it is read. A connection whose large requests queue for their turn is
+therefore read no further, and HTTP/2 flow control keeps its other requests in the client. A request with
+`SMALL_REQUEST_HEADER` is read at once.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+from amends._batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
+from amends_coordinator.engine.byte_semaphore import ByteSemaphore
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
+    import grpc
+
 CAPACITY_BYTES = 16 << 20
 """The total size of the requests, or of the responses, in progress. A larger one proceeds alone."""
 
-SMALL_BYTES = 128 << 10
+SMALL_BYTES = SMALL_REQUEST_BYTES
 """A smaller message never waits."""
 
 LONGEST_TURN_S = 5.0
 """A client that stops reading delays the others for this long."""
 
 LONGEST_REQUEST_TURN_S = 1.0
-"""A request that waits for its saga delays the others for this long."""
+"""A request that waits for its saga, or that arrives slowly, delays the others for this long."""
+
+READ_COUNT = 16
+"""The number of requests of unknown size that are read at once."""
+
+_release_request: ContextVar[Callable[[], None] | None] = ContextVar("release_request", default=None)
 
 
 class NodeOverloadedError(Exception):
     """Large requests fill this node's memory. The request changed nothing; retry after `retry_delay_s`."""
 
     setting, retry_delay_s = "AMENDS_MAX_RUNNING_BYTES", LONGEST_REQUEST_TURN_S
+
+
+def release_request() -> None:
+    """Stop counting the current request, whose handler has dropped every copy of it."""
+    if (release := _release_request.get()) is not None:
+        release()
 
 
 class RequestBudget:
@@ -39,44 +63,82 @@ class RequestBudget:
         self._limit_bytes = limit_bytes
         self._held_bytes = 0
         self._turns = MessageBudget()
+        self._queued: Counter[str] = Counter()  # the requests that wait for a turn, by peer
+        self._reads: dict[object, float] = {}  # when each read stops counting, oldest first
+        self._unread: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by peer
+        self._changed = asyncio.Event()
+
+    @property
+    def has_queue(self) -> bool:
+        return bool(self._queued)
+
+    async def read(self, context: grpc.aio.ServicerContext[Any, Any]) -> object:
+        """Read a call's request once there is room for a large one."""
+        loop, is_busy = asyncio.get_running_loop(), self._queued or self._unread or len(self._reads) >= READ_COUNT
+        if is_busy and not any(key == SMALL_REQUEST_HEADER for key, _ in context.invocation_metadata() or ()):
+            await self._wait_to_read(context.peer())
+        self._reads[token := object()] = loop.time() + LONGEST_REQUEST_TURN_S
+        try:
+            return await context.read()
+        finally:
+            self._reads.pop(token, None)
+            self._changed.set()
+
+    async def _wait_to_read(self, peer: str) -> None:
+        async with self._unread.setdefault(peer, asyncio.Lock()):
+            while peer in self._queued or len(self._reads) >= READ_COUNT:
+                oldest, end_s = next(iter(self._reads.items()), (None, None))
+                self._changed.clear()
+                try:
+                    async with asyncio.timeout_at(end_s):
+                        await self._changed.wait()
+                except TimeoutError:
+                    self._reads.pop(oldest, None)
 
     @asynccontextmanager
-    async def admitted(self, size_bytes: int) -> AsyncGenerator[None]:
-        """Wait for a request's turn. Raises `NodeOverloadedError`."""
+    async def admitted(self, size_bytes: int, peer: str = "") -> AsyncGenerator[None]:
+        """Wait for a request's turn, and count it until `release_request`. Raises `NodeOverloadedError`."""
         if self._held_bytes >= self._limit_bytes:
             limit = f"{NodeOverloadedError.setting}={self._limit_bytes}"
             raise NodeOverloadedError(f"this node reached its limit of {limit} in large requests; retry later")
+        turn = Turn(None)
+
+        def release() -> None:
+            nonlocal size_bytes
+            self._held_bytes, size_bytes = self._held_bytes - size_bytes, 0
+            turn.end()
+
         self._held_bytes += size_bytes
+        token = _release_request.set(release)
         try:
-            (await self._turns.reserve(size_bytes)).limit(LONGEST_REQUEST_TURN_S)
+            turn = await self._take_turn(size_bytes, peer)
+            turn.limit(LONGEST_REQUEST_TURN_S)
             yield
         finally:
             self._held_bytes -= size_bytes
+            _release_request.reset(token)
+
+    async def _take_turn(self, size_bytes: int, peer: str) -> Turn:
+        self._queued[peer] += 1
+        try:
+            return await self._turns.reserve(size_bytes)
+        finally:
+            self._queued -= Counter([peer])
+            self._changed.set()
 
 
 class MessageBudget:
-    """A first-come, first-served semaphore that counts bytes."""
+    """Gives large messages their turns in order."""
 
     def __init__(self) -> None:
-        self._used_bytes = 0
-        self._queue = asyncio.Lock()
-        self._released = asyncio.Event()
+        self._room = ByteSemaphore(CAPACITY_BYTES)
 
     async def reserve(self, size_bytes: int) -> Turn:
         """Wait for room. The turn ends with the current task, which gRPC ends once it has sent the response."""
         if size_bytes <= SMALL_BYTES:
             return Turn(None)
-        async with self._queue:
-            while self._used_bytes and self._used_bytes + size_bytes > CAPACITY_BYTES:
-                self._released.clear()
-                await self._released.wait()
-            self._used_bytes += size_bytes
-
-        def release() -> None:
-            self._used_bytes -= size_bytes
-            self._released.set()
-
-        return Turn(release)
+        await self._room.acquire(size_bytes)
+        return Turn(partial(self._room.release, size_bytes))
 
 
 class Turn:

@@ -17,7 +17,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
 from amends_coordinator.grpc_api.access import AccessControl, AccessRules
 from amends_coordinator.grpc_api.errors import status_of, to_status
-from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler
+from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, reading_in_turn, service_handler
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.message_budget import RequestBudget
@@ -67,6 +67,12 @@ SERVED_FILES = (
 MESSAGE_LIMIT_BYTES = 4 << 20
 """gRPC's default request limit. A larger payload limit raises it."""
 
+PAYLOAD_METHODS = frozenset(
+    f"{SAGA_SERVICE.full_name}/{name}"
+    for name in ("StartSaga", "SignalSaga", "ExecuteStep", "AnnounceStep", "ReportStep", "CommitSaga")
+)
+"""The methods whose requests are read only when there is room."""
+
 FLUSH_S = 0.5
 """Time for the last responses to be sent at shutdown. Open streams are then cancelled."""
 
@@ -110,6 +116,7 @@ class Api:
         telemetry: Telemetry,
     ) -> None:
         self.tracker = RequestTracker()
+        self.large_requests = RequestBudget(settings.max_running_bytes)
         boundary = RequestBoundary(self.tracker, telemetry)
         self.access = AccessControl(settings.access, ledger=ledger, boundary=boundary, sagas=runner.clients)
         handlers = all_handlers(
@@ -126,7 +133,7 @@ class Api:
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
             saga_limit_bytes=settings.saga_limit_bytes,
-            max_running_bytes=settings.max_running_bytes,
+            large_requests=self.large_requests,
             default_response_limit_bytes=settings.default_response_limit_bytes,
             propagators=settings.propagators,
         )
@@ -157,7 +164,10 @@ class ApiServer(grpc.GenericRpcHandler):
             refuse: Any = _refuse_unavailable  # Any: the stubs only describe sync handlers
             return grpc.stream_stream_rpc_method_handler(refuse)
         found = next(filter(None, (each.service(handler_call_details) for each in self._api.handlers)), None)
-        return None if found is None else self._api.access.protect(handler_call_details.method[1:], found)
+        if found is None:
+            return None
+        handler = self._api.access.protect(method := handler_call_details.method[1:], found)
+        return reading_in_turn(handler, self._api.large_requests) if method in PAYLOAD_METHODS else handler
 
     def bind(self) -> int:
         """Bind the port, unless already bound, and return it. Raises `CannotListenError`."""
@@ -220,6 +230,8 @@ def _options(settings: ApiSettings) -> list[tuple[str, int]]:
         # Off except among workers, so that a second process gets an error instead of half of the connections.
         ("grpc.so_reuseport", int(settings.shares_ports)),
         ("grpc.max_receive_message_length", max(MESSAGE_LIMIT_BYTES, 4 * settings.payload_limit_bytes)),
+        # Probing would grow each call's flow control window from 64 KiB to megabytes, which gRPC buffers unread.
+        ("grpc.http2.bdp_probe", 0),
         # Waiting clients may send a keepalive ping every 5 s.
         ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
         ("grpc.keepalive_permit_without_calls", 1),
@@ -275,7 +287,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     ledger_name: str,
     payload_limit_bytes: int,
     saga_limit_bytes: int,
-    max_running_bytes: int = sys.maxsize,
+    large_requests: RequestBudget | None = None,
     default_response_limit_bytes: int | None = None,
     propagators: frozenset[str] = PROPAGATORS,
     admit: Admit | None = None,
@@ -290,7 +302,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         payload_limit_bytes=payload_limit_bytes,
     )
     unstated_limit = partial(unstated_limit_bytes, default_response_limit_bytes, ledger)
-    boundary = RequestBoundary(tracker, telemetry, unstated_limit, RequestBudget(max_running_bytes))
+    boundary = RequestBoundary(tracker, telemetry, unstated_limit, large_requests or RequestBudget(sys.maxsize))
     reader = SagaReader(
         runner=runner,
         ledger=ledger,

@@ -80,7 +80,7 @@ class ClientSagas(Protocol):
         ...
 
     async def open(self, request: StartRequest, *, token: str, idle_timeout_us: int) -> StoredSaga:
-        """Insert a saga without steps, or return the saga that has its id."""
+        """Insert a saga without steps, or return the saga that has its id, which may be an outline."""
         ...
 
     def loaded_definition_name(self, saga_id: SagaId) -> str | None:
@@ -88,22 +88,33 @@ class ClientSagas(Protocol):
         ...
 
     async def with_step(self, saga_id: SagaId, step: StepName) -> StoredSaga:
-        """Return any version of the saga that has the step, or else the latest."""
+        """Return any version of the saga that has the step, or else the latest. It may be an outline."""
         ...
 
     async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
         """Apply a request and return the saga once the result is durable (S11). Safe to retry.
 
+        The result of a heartbeat may be an outline (see `Ledger.load_outline`).
+
         Raises:
             CommandRefusedError: The saga does not accept the request.
-            SagaBusyError: This node could not start a driver for the saga.
+            SagaBusyError: This node could not start a driver for the saga, or has no memory for the request yet.
         """
         ...
 
     async def submit_and_wait(
-        self, saga_id: SagaId, request: ClientRequest, *, until: Callable[[Saga], bool], timeout_s: float
+        self,
+        saga_id: SagaId,
+        request: ClientRequest,
+        *,
+        until: Callable[[Saga], bool],
+        timeout_s: float,
+        on_stored: Callable[[], None] = ...,
     ) -> StoredSaga:
-        """Submit a request, then wait until a condition holds, the timeout passes or the node stops."""
+        """Submit a request, then wait until a condition holds, the timeout passes or the node stops.
+
+        `on_stored` is called before the wait, which holds neither the request nor a large saga in memory.
+        """
         ...
 
 

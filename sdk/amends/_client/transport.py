@@ -13,12 +13,13 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 import grpc
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo  # type: ignore[import-untyped]  # no py.typed
 from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # no py.typed
 from grpc import StatusCode
 
 from amends import errors
+from amends._batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
 from amends._channel import AnyCredentials, Backoff, ChannelOptions, open_channel
 from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
@@ -34,11 +35,12 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 Detail = TypeVar("Detail", ErrorInfo, BadRequest, RetryInfo)
 
-LARGE_INPUT_BYTES = 128 << 10
+LARGE_INPUT_BYTES = SMALL_REQUEST_BYTES
 LARGE_START_COUNT = 16
 """A client sends this many starts with a large input at once. More would only wait in the coordinator's memory."""
 PROBE_WAIT_S = 0.1
 """The server-side wait of a retried long poll. It is short so that a response arrives before any proxy times out."""
+_SMALL_REQUEST = ((SMALL_REQUEST_HEADER, "1"),)
 _NODE_FAILURES = ("NO_COORDINATOR", "NO_ANSWER", "STOPPING", "LEDGER_UNAVAILABLE")
 
 
@@ -138,12 +140,22 @@ class Transport:
         timeout_s = timeout_s or self.timeouts.call_s
         if self._closed:
             raise _closed_error(doing)
-        metadata = (*self._metadata, *trace.items()) if trace else self._metadata
-        unary = partial(rpc, timeout=timeout_s, metadata=metadata)
+        unary = partial(self._unary, rpc, timeout_s, trace or {})
         if driven is None:
             return await self._attempt(partial(unary, request), doing)
         batched = partial(self.batcher.drive, request, driven, timeout_s=timeout_s, trace=trace or {}, unary=unary)
         return cast("Response", await self._attempt(batched, doing))
+
+    def _unary(
+        self,
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
+        timeout_s: float,
+        trace: Mapping[str, str],
+        request: Request,
+    ) -> Awaitable[Response]:
+        is_small = cast("Message", request).ByteSize() <= SMALL_REQUEST_BYTES
+        metadata = (*self._metadata, *trace.items(), *(_SMALL_REQUEST if is_small else ()))
+        return rpc(request, timeout=timeout_s, metadata=metadata)
 
     async def call(
         self,
@@ -205,7 +217,7 @@ class Transport:
         timeout_s = self.timeouts.call_s + wait.seconds + wait.nanos / 1e9
 
         def send() -> Awaitable[StartSagaResponse]:
-            return self.sagas.StartSaga(request, timeout=timeout_s, metadata=(*self._metadata, *trace.items()))
+            return self._unary(self.sagas.StartSaga, timeout_s, trace, request)
 
         def unary() -> Awaitable[StartSagaResponse]:
             return self._in_turn(send) if len(request.input.value) > LARGE_INPUT_BYTES else send()

@@ -10,6 +10,7 @@ from amends_coordinator.core.model import client, plan, saga
 from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
 from amends_coordinator.definitions.validation import durations, flow, step_order
+from amends_coordinator.engine import client_driven
 from amends_coordinator.engine.execution import responses, size_limits
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api import errors, message_budget, response_size, server, trace_context, validation
@@ -86,6 +87,8 @@ def test_large_messages_have_the_limits_of_the_code():
         message_budget.SMALL_BYTES,
         message_budget.CAPACITY_BYTES,
         message_budget.LONGEST_REQUEST_TURN_S,
+        message_budget.READ_COUNT,
+        64 << 10,  # gRPC's default flow control window
         message_budget.SMALL_BYTES,
         message_budget.CAPACITY_BYTES,
         transport.LARGE_INPUT_BYTES,
@@ -93,6 +96,8 @@ def test_large_messages_have_the_limits_of_the_code():
         LARGE_BYTES,
         responses.LEAST_CALL_COUNT,
         responses.UNANSWERED_ITEM_COUNT,
+        LARGE_BYTES,
+        client_driven.BUSY_TIMEOUT_S,
     ]
 
 

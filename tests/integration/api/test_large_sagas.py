@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from amends import Committed, Compensated, ParticipantServer, Saga, Service
+from amends._batching import SMALL_REQUEST_HEADER
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
@@ -185,6 +186,34 @@ async def test_large_requests_take_turns_and_are_refused_beyond_a_total(monkeypa
     await asyncio.gather(*requests)
     await asyncio.create_task(serve(6))
     assert served == [0, 1, 2, 3, 4, 6]
+
+
+async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_path, monkeypatch):
+    monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
+    monkeypatch.setattr(message_budget, "CAPACITY_BYTES", 1)
+    monkeypatch.setattr(message_budget, "READ_COUNT", 2)
+    began, finish, size = asyncio.Event(), asyncio.Event(), message_budget.SMALL_BYTES + 1
+
+    async def start(_, request, *__, **___):
+        if request.input.value:
+            began.set()
+            await finish.wait()
+        return pb.StartSagaResponse(started=True)
+
+    monkeypatch.setattr(starting.StartHandler, "start", start)
+    own_connection = [("grpc.use_local_subchannel_pool", 1)]
+    async with (
+        serving(tmp_path, max_running_bytes=10 * size) as coordinator,
+        grpc.aio.insecure_channel(coordinator.address) as channel,
+        grpc.aio.insecure_channel(coordinator.address, own_connection) as other,
+    ):
+        send, large = SagaServiceStub(channel).StartSaga, pb.StartSagaRequest(input={"value": bytes(size)})
+        burst = asyncio.gather(*(send(large) for _ in range(30)))
+        await began.wait()
+        await send(pb.StartSagaRequest(), metadata=[(SMALL_REQUEST_HEADER, "1")], timeout=30)
+        await SagaServiceStub(other).StartSaga(pb.StartSagaRequest(), timeout=30)
+        finish.set()
+        assert all(response.started for response in await burst), "a node that reads them all refuses some"
 
 
 @pytest.mark.slow

@@ -3,15 +3,20 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import grpc
 import pytest
 
 from amends.testing import Rehearsal, run
-from amends.v1.saga_pb2 import Saga
-from amends_coordinator.engine.execution import idle_sagas
+from amends.v1.saga_pb2 import Intent, Saga
+from amends.v1.saga_service_pb2 import ExecuteStepRequest
+from amends_coordinator.core.model.client import AddedStep, AddStep
 from amends_coordinator.ledger.memory.watched import WatchedLedger
+from amends_coordinator.ports.ledger.sizes import saga_bytes
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.client_driven import NamedSteps, RawClient, packed
 from tests.support.scenarios.sagas import steps as declared
+
+BUDGET = 1_600_000
 
 
 @asynccontextmanager
@@ -74,22 +79,101 @@ def test_idle_sagas_leave_most_slots_to_others(slots, kept):
     run(main)
 
 
-def test_size_limit_unloads_the_oldest_but_never_the_only_saga(monkeypatch):
-    monkeypatch.setattr(idle_sagas, "LIMIT_BYTES", 1_000_000)
+def large(size=50_000):
+    """A request that is stored as the step, as its intent and twice in the response."""
+    return packed(DoRequest(name="x" * size))
 
+
+def slow(seconds):
+    return packed(DoRequest(name="x" * 50_000, amount=seconds))
+
+
+def test_memory_limit_unloads_the_oldest_but_never_the_only_saga():
     async def main():
-        async with rehearsed() as (rehearsal, loaded):
-            first, second, third = [await RawClient(rehearsal.channel, name).open() for name in "abc"]
-            large = packed(DoRequest(name="x" * 150_000))  # stored as the step, the request and twice in the response
-            await first.execute("a", request=large)
-            assert await loaded() == ["a", "b", "c"]
-            await second.execute("a", request=large)
-            await third.keep_alive()
-            assert await loaded() == ["b", "c"]
-            await second.execute("b", request=large)
-            assert await loaded() == ["b"]
+        async with rehearsed(max_running_bytes=BUDGET) as (rehearsal, loaded):
+            clients = [await RawClient(rehearsal.channel, name).open() for name in "abcdefg"]
+            for client in clients[:6]:
+                await client.execute("a", request=large())
+            assert await loaded() == list("bcdefg")
+            await clients[1].execute("b", request=large(500_000))
+            assert "b" in await loaded()
+            await clients[2].execute("b", request=large(500_000))
+            assert {"b", "c", "g"} & set(await loaded()) == {"c", "g"}
 
     run(main)
+
+
+def test_large_sagas_take_turns_while_small_ones_commits_and_aborts_pass():
+    """L1, L2, S12: each waits for longer than its idle timeout."""
+
+    async def main():
+        async with rehearsed(max_running_bytes=BUDGET) as (rehearsal, _):
+            drivers = rehearsal._incarnation.coordinator._engine._supervisor._in_memory
+            sizes, waiting = [], [await RawClient(rehearsal.channel, name).open() for name in ("commits", "aborts")]
+            for client in waiting:
+                await client.execute("a", request=large())
+
+            async def drive(number):
+                client = await RawClient(rehearsal.channel, f"s{number}").open(idle_s=1)
+                for step in "ab":
+                    response = await client.execute(step, request=slow(1))
+                    assert response.intent.state == Intent.STATE_SUCCEEDED, response.saga_failure
+                    await asyncio.sleep(0.01)
+                    sizes.append(sum(saga_bytes(driver.stored.saga) for driver in drivers.values()))
+                return (await client.commit()).state
+
+            running = asyncio.gather(*map(drive, range(30)))
+            await asyncio.sleep(2.5)
+            async with asyncio.timeout(0.5):
+                small = await RawClient(rehearsal.channel, "small").open()
+                await small.execute("a")
+                assert {(await each.commit()).state for each in (small, waiting[0])} == {Saga.STATE_COMMITTED}
+                await waiting[1].abort()
+            assert set(await running) == {Saga.STATE_COMMITTED}
+            assert (await waiting[1].finished()).state == Saga.STATE_COMPENSATED
+            assert max(sizes) < BUDGET
+
+    run(main)
+
+
+def test_heartbeats_keep_a_large_saga_open_without_loading_it():
+    """S12."""
+
+    async def main():
+        async with rehearsed(max_running_bytes=BUDGET) as (rehearsal, loaded):
+            client = await RawClient(rehearsal.channel).open(idle_s=30)
+            await client.execute("a", request=large())
+            for _ in range(10):
+                await asyncio.sleep(11)
+                assert (await client.keep_alive()).state == Saga.STATE_RUNNING
+                assert await loaded() == []
+            client.driver += 1
+            with pytest.raises(grpc.aio.AioRpcError, match="does not drive"):
+                await client.keep_alive()
+            async with asyncio.timeout(60):
+                assert (await client.finished()).failure.reason == "IDLE_TIMEOUT"
+
+    run(main)
+
+
+def test_waiting_step_keeps_no_copy_of_its_request():
+    async def main():
+        async with rehearsed() as (rehearsal, _):
+            client = await RawClient(rehearsal.channel).open()
+            call = client.execute("a", request=slow(1))
+            await asyncio.sleep(0.5)
+            held = [value for task in asyncio.all_tasks() for value in variables(task.get_coro())]
+            assert not [value for value in held if isinstance(value, AddStep | AddedStep | ExecuteStepRequest)]
+            await call
+
+    run(main)
+
+
+def variables(coroutine):
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if "amends_coordinator" in frame.f_code.co_filename:
+            yield from frame.f_locals.values()
+        coroutine = coroutine.cr_await
 
 
 def test_abort_reaches_a_saga_that_was_just_opened():

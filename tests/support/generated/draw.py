@@ -40,6 +40,8 @@ GUARDS = ("barrier", "barrier", "barrier", "key", "key", "none", "provider", "up
 BUDGETS = ("short", "short", "one_attempt", "two_attempts", "two_refusals")
 READ_FORMS = ("read_only", "wait_for", "poll")
 THEMES = ("decline", "decline", "decline", "reject", "abort", "fail", "effects", "effects", "effects")
+LOW_MEMORY_EVERY = 6
+"""Client-driven sagas get a small memory budget in one of this many seeds."""
 CROWD_EVERY = 25
 """One seed in this many starts enough sagas to reach the participant quotas."""
 LOST_WRITES_EVERY = 20
@@ -61,6 +63,8 @@ def draw_scenario(seed):
         duration_s = dice.choice((0.1, 0.3, 1, 6, 60, 60))
         incidents += (Incident("rollout", dice.maybe(0.25, (dice.moment(),), 0), duration_s=duration_s),)
     capacity, retention_s = dice.maybe(0.08, (2, 4), None), dice.maybe(0.15, (1, 20, 20), None)
+    if seed % LOW_MEMORY_EVERY == 1 and any(saga.runs for saga in sagas):
+        capacity = capacity or dice.choice((1, 2))
     return Scenario(seed, sagas, incidents, capacity, retention_s)
 
 

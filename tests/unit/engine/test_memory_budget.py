@@ -2,10 +2,12 @@
 
 import asyncio
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
 from amends import Retry, Saga
+from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.ports.engine import StartRequest
@@ -19,8 +21,8 @@ from tests.unit.engine.test_restore import EVERYTHING, HOUR, MINUTE, order
 BUDGET = 3 << 19
 LARGE = 100_000
 MANY = 30
-ADMITTED = 3
-"""One participant's large sagas are admitted until they fill half of a third of the budget."""
+ADMITTED = 6
+"""One participant's large sagas are admitted until they fill half of their two thirds of the budget."""
 
 
 @pytest.fixture
@@ -80,7 +82,35 @@ async def test_large_sagas_that_are_all_due_take_turns_and_small_ones_pass(clust
     assert cluster.saga("small").state is SagaState.COMMITTED
     await asyncio.sleep(20 * (MANY // ADMITTED + 1))
     assert states(cluster)[SagaState.COMPENSATED if cause == "timeout" else SagaState.COMMITTED] >= MANY
-    assert most <= BUDGET // 3
+    assert most <= BUDGET * 2 // 3
+
+
+@in_cluster
+async def test_large_sagas_borrow_only_memory_that_small_ones_do_not_use(cluster):
+    node = await cluster.add(takes(20), max_running_bytes=BUDGET)
+    await start(node, order(), [f"small-{number}" for number in range(10)], 52_000)
+    await start(node, order(), range(MANY), LARGE)
+    await asyncio.sleep(5)
+    assert node.running_sagas == 10 + ADMITTED // 2
+
+
+@pytest.mark.parametrize(("delay_s", "state"), [(50, SagaState.COMMITTED), (70, SagaState.COMPENSATED)])
+@in_cluster
+async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_memory(cluster, delay_s, state):
+    """S12."""
+    saga = Saga("approval", input=ScenarioInput, timeout=HOUR)
+    saga.wait_for("approval", DoResponse, timeout=MINUTE)
+    node = await cluster.add(takes(100), max_running_bytes=BUDGET)
+    await start(node, saga, ["waits"], 400_000)
+    await asyncio.sleep(1)
+    await start(node, order(), ["hog"], 400_000)
+    await asyncio.sleep(delay_s)
+    with nullcontext() if state is SagaState.COMMITTED else pytest.raises(CommandRefusedError, match="timed out"):
+        await node.engine.commands.signal("waits", ACTOR, step="approval", payload=b"")
+    await asyncio.sleep(10)
+    assert cluster.saga("waits").state is SagaState.RUNNING
+    await asyncio.sleep(60)
+    assert cluster.saga("waits").state is state
 
 
 @in_cluster

@@ -180,7 +180,7 @@ class Sweeper:
 
     async def _adopt(self, stored: StoredSaga) -> tuple[str, ...]:
         try:
-            return await self._supervisor.adopt(stored, counted=True)
+            return await self._supervisor.adopt(stored)
         except UnreadableSagaError as error:
             await self._supervisor.quarantine(stored.saga.id, error)
             return ()

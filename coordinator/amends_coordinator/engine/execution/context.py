@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import EventContext
+from amends_coordinator.engine.execution.heartbeats import Heartbeats
 from amends_coordinator.engine.execution.holds import ActiveHolds
 from amends_coordinator.engine.execution.idle_sagas import IdleSagas
 from amends_coordinator.engine.execution.memory import MemoryBudget
@@ -63,7 +64,12 @@ class DriverContext:
 
     @cached_property
     def idle_sagas(self) -> IdleSagas:
-        return IdleSagas(max_running_sagas=self.settings.max_running_sagas, idle_s=self.settings.idle_unload_s)
+        settings = self.settings
+        return IdleSagas(self.memory, max_running_sagas=settings.max_running_sagas, idle_s=settings.idle_unload_s)
+
+    @cached_property
+    def heartbeats(self) -> Heartbeats:
+        return Heartbeats(self.clock)
 
     @cached_property
     def size_limits(self) -> SizeLimits:

@@ -254,8 +254,6 @@ class Driver:
                 self._emit_attempt(event)
             if self._saga.state is not before:
                 self._submissions.stop_lingering()
-            if decision.records.steps:
-                self._submissions.count(decision.records.steps)
             self._wake_time = None
             self._on_write(self.stored)
         for effect in decision.effects:
@@ -323,7 +321,6 @@ class Driver:
         if current.owner != self._context.node:
             raise SagaLostError(f"saga {current.saga.id} is driven by {current.owner or 'nobody'} now")
         self._saga, self._version = current.saga, current.version
-        self._submissions.recount()
         self._on_write(current)
         self._reservation.move(pending_quota_names(self._saga), state_bytes(self._saga))
         self._cancel_closed_calls()

@@ -14,53 +14,62 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.engine.execution.memory import MemoryBudget, Pool
 
 SLOT_FRACTION = 0.25
 """The fraction of `max_running_sagas` that idle sagas may use. The rest is left to sagas that have work."""
-LIMIT_BYTES = 64 << 20
 
 
 class _Entry(NamedTuple):
     end_s: float
-    size_bytes: int
     release: Callable[[bool], None]
 
 
 class IdleSagas:
     """One node's idle sagas, longest idle first. That one leaves after `idle_s`, or earlier if a limit is exceeded."""
 
-    def __init__(self, *, max_running_sagas: int, idle_s: float) -> None:
+    def __init__(self, memory: MemoryBudget, *, max_running_sagas: int, idle_s: float) -> None:
+        self._memory = memory
+        memory.on_excess = self._shrink
         self._limit = int(max_running_sagas * SLOT_FRACTION)
         self._idle_s = idle_s
         self._entries: OrderedDict[SagaId, _Entry] = OrderedDict()
-        self._size_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def keep(self, saga_id: SagaId, size_bytes: int, release: Callable[[bool], None]) -> bool:
+    def keep(self, saga_id: SagaId, release: Callable[[bool], None]) -> bool:
         """Return whether a saga may stay until `release` is called, with True if that is because of a limit.
 
-        A saga that is already kept gets no more time. The newest saga stays even if it alone exceeds the size limit,
-        because each of its steps would otherwise read all earlier ones.
+        A saga that is already kept gets no more time. A saga that alone exceeds its pool stays until another one
+        needs that pool, because each of its steps would otherwise read all earlier ones.
         """
         if saga_id in self._entries or not self._limit:
             return bool(self._limit)
-        while self._entries and (len(self._entries) >= self._limit or self._size_bytes + size_bytes > LIMIT_BYTES):
+        while len(self._entries) >= self._limit:
             self._release_oldest(evicted=True)
         loop = asyncio.get_running_loop()
-        self._entries[saga_id] = _Entry(end_s := loop.time() + self._idle_s, size_bytes, release)
-        self._size_bytes += size_bytes
+        self._entries[saga_id] = _Entry(end_s := loop.time() + self._idle_s, release)
+        self._memory.set_idle(saga_id, is_idle=True)
         if self._timer is None:
             self._timer = loop.call_at(end_s, self._expire, end_s)
         return True
 
     def discard(self, saga_id: SagaId) -> None:
         """Forget a saga that has work again, or has left memory."""
-        if (entry := self._entries.pop(saga_id, None)) is not None:
-            self._size_bytes -= entry.size_bytes
+        if self._entries.pop(saga_id, None) is not None:
+            self._memory.set_idle(saga_id, is_idle=False)
+
+    def _shrink(self, pool: Pool) -> None:
+        while pool.must_drop_idle:
+            saga_id = next(each for each in self._entries if self._memory.is_idle_in(each, pool))
+            self._memory.give_way(saga_id)
+            self._release(saga_id, evicted=True)
 
     def _release_oldest(self, *, evicted: bool) -> None:
-        _, entry = self._entries.popitem(last=False)
-        self._size_bytes -= entry.size_bytes
+        self._release(next(iter(self._entries)), evicted=evicted)
+
+    def _release(self, saga_id: SagaId, *, evicted: bool) -> None:
+        entry = self._entries[saga_id]
+        self.discard(saga_id)
         entry.release(evicted)
 
     def _expire(self, due_s: float) -> None:

@@ -1,16 +1,19 @@
 """Bounds the total size of the sagas that a node runs.
 
 Large sagas have a pool with a third of the budget, because each call copies their payloads several times. Small sagas
-have the rest, so they never wait for large ones. A pool admits sagas in order while it is less than three quarters
-full. `quotas` keeps one participant's sagas from filling it.
+have the rest, so they never wait for large ones. The large pool borrows up to another third, less the size of all other
+sagas. A pool admits sagas in order while it is less than three quarters full, so both together admit at most the
+budget. `quotas` keeps one participant's sagas from filling a pool.
 
-A saga above half of the large pool is oversized. One of those at a time runs outside the pools, so every saga fits
+A saga above a sixth of the budget is oversized. One of those at a time runs outside the pools, so every saga fits
 in turn and a slow one delays only other oversized ones.
 
 Sagas grow as they run. One that has grown by a quarter gives way if the others alone fill its pool: it sends no further
 call, leaves memory and queues again. It has made progress by then, and reloading costs at most five times that growth.
 
-A saga that a client's request loads is not counted, because it cannot wait (S12).
+A client's request loads its saga even if the pool is full, so that a commit or a report never waits for other sagas'
+calls (S12). That saga gives way at once: the request is stored, and a new call queues in the ledger. A saga that only
+waits for its client's next request is idle. It takes no room from others, and leaves when its pool exceeds the limit.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.guards import abort_applies
+from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, added_step_bytes, state_bytes
 
 if TYPE_CHECKING:
@@ -34,15 +37,33 @@ GROWTH_BEFORE_LEAVING = 1.25
 
 @dataclass(slots=True)
 class Pool:
-    """The memory of the small or of the large sagas. `leaving_bytes` is the part of `used_bytes` that gives way."""
+    """The memory of the small or of the large sagas. `used_bytes` includes the sagas that leave or are idle."""
 
-    limit_bytes: int
+    own_bytes: int
+    lenders: tuple[Pool, Pool] | None = None
     used_bytes: int = 0
     leaving_bytes: int = 0
+    idle_bytes: int = 0
+
+    @property
+    def limit_bytes(self) -> int:
+        if self.lenders is None:
+            return self.own_bytes
+        small, oversized = self.lenders
+        return self.own_bytes + max(0, self.own_bytes - small.used_bytes - oversized.used_bytes)
 
     @property
     def room_bytes(self) -> int:
-        return int(self.limit_bytes * ADMITTED_FRACTION) - self.used_bytes
+        return int(self.limit_bytes * ADMITTED_FRACTION) - self.used_bytes + self.idle_bytes
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the sagas that have work and stay have reached the limit."""
+        return self.used_bytes - self.leaving_bytes - self.idle_bytes >= self.limit_bytes
+
+    @property
+    def must_drop_idle(self) -> bool:
+        return self.idle_bytes > 0 and self.used_bytes - self.leaving_bytes > self.limit_bytes
 
 
 @dataclass(slots=True)
@@ -51,50 +72,90 @@ class _Share:
     size_bytes: int
     admitted_bytes: int
     step_bytes: int
+    step_count: int
     is_leaving: bool = False
+    is_idle: bool = False
 
 
 class MemoryBudget:
-    """One node's pools. `on_large_room` is called when a claim for waiting large sagas is worthwhile."""
+    """One node's pools.
+
+    Attributes:
+        on_large_room: Called when a claim for waiting large sagas is worthwhile.
+        on_excess: Called when idle sagas must leave a pool.
+    """
 
     def __init__(self, limit_bytes: int) -> None:
-        self.small, self.large = Pool(limit_bytes * 2 // 3), Pool(limit_bytes // 3)
+        self.small = Pool(limit_bytes * 2 // 3)
         self.oversized = Pool(2)  # it has room while it is empty
-        self._oversized_bytes = max(LARGE_BYTES, self.large.limit_bytes // 2)
+        self.large = Pool(limit_bytes // 3, lenders=(self.small, self.oversized))
+        self._oversized_bytes = max(LARGE_BYTES, self.large.own_bytes // 2)
         self.large_backlogged = False
         """Whether large sagas may be waiting in the ledger for memory."""
         self.oversized_backlogged = False
         self.on_large_room: Callable[[], None] = lambda: None
+        self.on_excess: Callable[[Pool], None] = lambda _: None
+        self._limit_bytes = limit_bytes
         self._shares: dict[Hashable, _Share] = {}
 
-    def add(self, key: Hashable, saga: Saga) -> None:
-        """Count a saga until `remove`. The key is its id once it has a driver."""
+    def add(self, key: Hashable, saga: Saga, *, is_admitted: bool = True) -> None:
+        """Count a saga until `remove`. The key is its id once it has a driver.
+
+        A saga that was not admitted gives way if its pool has no room.
+        """
         step_bytes = added_step_bytes(saga)
         size = state_bytes(saga) + step_bytes
-        share = self._shares[key] = _Share(self._pool_of(size), size, size, step_bytes)
-        share.pool.used_bytes += size
+        pool = self._pool_of(size)
+        share = self._shares[key] = _Share(pool, size, size, step_bytes, _step_count(saga))
+        if not is_admitted:
+            share.is_leaving = pool.is_full if pool is self.small else self._must_queue(pool)
+            self.large_backlogged |= pool is self.large and pool.room_bytes <= 0
+        self._count(share, size)
+        if pool.idle_bytes and pool.must_drop_idle:
+            self.on_excess(pool)
 
     def update(self, saga: Saga) -> None:
         """Count a saga's new size, and decide whether it gives way."""
         if (share := self._shares.get(saga.id)) is None:
             return
-        self._subtract(share)
+        self._count(share, -share.size_bytes)
+        if saga.client is not None and (step_count := _step_count(saga)) > share.step_count:
+            share.step_bytes += added_step_bytes(saga, start=share.step_count)
+            share.step_count = step_count
         size = share.size_bytes = state_bytes(saga) + share.step_bytes
         pool = share.pool = self._pool_of(size)
-        if pool.used_bytes - pool.leaving_bytes >= pool.limit_bytes and not share.is_leaving:
-            has_client = saga.client is not None and abort_applies(saga)
-            share.is_leaving = size > share.admitted_bytes * GROWTH_BEFORE_LEAVING and not has_client
+        if pool.is_full and not share.is_leaving:
+            share.is_leaving = size > share.admitted_bytes * GROWTH_BEFORE_LEAVING
             self.large_backlogged |= share.is_leaving and pool is self.large
-        pool.used_bytes += size
-        if share.is_leaving:
-            pool.leaving_bytes += size
+        self._count(share, size)
+        if pool.idle_bytes and pool.must_drop_idle:
+            self.on_excess(pool)
 
     def remove(self, key: Hashable) -> None:
         if (share := self._shares.pop(key, None)) is not None:
-            self._subtract(share)
-            has_room = share.pool is self.large and self.large_backlogged and self.large.room_bytes > 0
-            if has_room or share.pool is self.oversized:
-                self.on_large_room()
+            self._count(share, -share.size_bytes)
+            self._report_room(share.pool)
+
+    def set_idle(self, saga_id: SagaId, *, is_idle: bool) -> None:
+        """Record whether a saga only waits for its client's next request."""
+        if (share := self._shares.get(saga_id)) is None or share.is_idle is is_idle:
+            return
+        share.is_idle = is_idle
+        if not share.is_leaving:
+            share.pool.idle_bytes += share.size_bytes if is_idle else -share.size_bytes
+        if is_idle and share.pool is self.large:
+            self._report_room(share.pool)
+
+    def is_idle_in(self, saga_id: SagaId, pool: Pool) -> bool:
+        share = self._shares.get(saga_id)
+        return share is not None and share.pool is pool and share.is_idle and not share.is_leaving
+
+    def give_way(self, saga_id: SagaId) -> None:
+        """Make a saga leave memory without sending a further call."""
+        share = self._shares[saga_id]
+        self._count(share, -share.size_bytes)
+        share.is_leaving = True
+        self._count(share, share.size_bytes)
 
     def restrict(self, quota: ClaimQuota) -> ClaimQuota:
         """Limit a claim to the free memory."""
@@ -102,7 +163,7 @@ class MemoryBudget:
             quota,
             small_bytes=self.small.room_bytes,
             large_bytes=self.large.room_bytes,
-            largest_bytes=self._oversized_bytes if self.oversized.used_bytes else quota.largest_bytes,
+            largest_bytes=self._oversized_bytes if self.oversized.room_bytes <= 0 else quota.largest_bytes,
         )
 
     def must_queue_as_large(self, saga: Saga) -> bool:
@@ -110,7 +171,13 @@ class MemoryBudget:
         if not (self.large_backlogged or self.oversized.used_bytes or self.large.room_bytes <= 0):
             return False
         pool = self._pool_of(state_bytes(saga))
-        return pool is not self.small and (self.large_backlogged or pool.room_bytes <= 0)
+        return pool is not self.small and self._must_queue(pool)
+
+    def must_not_grow(self, saga_id: SagaId) -> bool:
+        """Whether a large saga takes no large step until it has left. Its calls in flight may keep it for long."""
+        if not self.is_leaving(saga_id) or self._shares[saga_id].pool is self.small:
+            return False
+        return self.large.used_bytes + self.oversized.used_bytes > self._limit_bytes
 
     def is_leaving(self, saga_id: SagaId) -> bool:
         """Whether a saga gives way, so that it must send no further call."""
@@ -129,8 +196,21 @@ class MemoryBudget:
             return self.small
         return self.large if size_bytes <= self._oversized_bytes else self.oversized
 
+    def _must_queue(self, pool: Pool) -> bool:
+        return self.large_backlogged or pool.room_bytes <= 0
+
+    def _report_room(self, pool: Pool) -> None:
+        if pool is self.oversized or (pool is self.large and self.large_backlogged and pool.room_bytes > 0):
+            self.on_large_room()
+
     @staticmethod
-    def _subtract(share: _Share) -> None:
-        share.pool.used_bytes -= share.size_bytes
+    def _count(share: _Share, added_bytes: int) -> None:
+        share.pool.used_bytes += added_bytes
         if share.is_leaving:
-            share.pool.leaving_bytes -= share.size_bytes
+            share.pool.leaving_bytes += added_bytes
+        elif share.is_idle:
+            share.pool.idle_bytes += added_bytes
+
+
+def _step_count(saga: Saga) -> int:
+    return len(saga.plan.added) if isinstance(saga.plan, ClientPlan) else 0

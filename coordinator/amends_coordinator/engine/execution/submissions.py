@@ -10,19 +10,13 @@ from typing import TYPE_CHECKING, Protocol
 from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.events import ClientRequested
 from amends_coordinator.ports.ledger import LedgerUnavailableError
-from amends_coordinator.ports.ledger.sizes import ROW_BYTES, added_step_bytes, state_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from amends_coordinator.core.model.client import AddedStep, ClientRequest
+    from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.events import Event
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.ledger import StoredSaga
-
-DRIVER_BYTES = 8_192
-"""The approximate memory of a driver with an empty saga."""
 
 
 class Decider(Protocol):
@@ -60,23 +54,18 @@ class Submissions:
         evicted: `IdleSagas` has no room for the saga, so it leaves memory even if it is due soon.
     """
 
-    __slots__ = ("_context", "_saga_id", "_step_bytes", "evicted", "expects_request")
+    __slots__ = ("_context", "_saga_id", "evicted", "expects_request")
 
     def __init__(self, context: DriverContext, saga_id: SagaId) -> None:
         self._context = context
         self._saga_id = saga_id
-        self._step_bytes: int | None = None  # None until the saga is first idle
         self.expects_request = self.evicted = False
 
     def lingers(self, driver: Decider) -> bool:
         """Return whether a saga without work stays in memory for its client."""
         if not self.expects_request:
             return False
-        saga = driver.stored.saga
-        if self._step_bytes is None:
-            self._step_bytes = added_step_bytes(saga)
-        size_bytes = DRIVER_BYTES + state_bytes(saga) + self._step_bytes
-        is_kept = self._context.idle_sagas.keep(self._saga_id, size_bytes, partial(self._release, driver))
+        is_kept = self._context.idle_sagas.keep(self._saga_id, partial(self._release, driver))
         self.evicted = not is_kept
         return is_kept
 
@@ -84,17 +73,6 @@ class Submissions:
         if self.expects_request:
             self.expects_request = False
             self._context.idle_sagas.discard(self._saga_id)
-
-    def count(self, steps: Iterable[AddedStep]) -> None:
-        """Add new steps to the saga's size, so that no request visits the earlier ones."""
-        if self._step_bytes is not None:
-            for step in steps:
-                literals = (step.request, step.compensation_request, step.lookup_request)
-                self._step_bytes += ROW_BYTES + sum(map(len, literals))
-
-    def recount(self) -> None:
-        """Forget the saga's size, because another writer has changed the saga."""
-        self._step_bytes = None
 
     async def serve(self, driver: Decider, submission: Submission) -> None:
         """Decide a request and complete its future. Only the task that is deciding may call this."""

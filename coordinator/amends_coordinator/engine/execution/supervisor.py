@@ -204,19 +204,19 @@ class Supervisor:
         else:
             self._nudged.discard(saga_id)
 
-    async def adopt(self, stored: StoredSaga, *, counted: bool = False) -> tuple[str, ...]:
+    async def adopt(self, stored: StoredSaga, *, is_admitted: bool = True) -> tuple[str, ...]:
         """Start a driver for a saga, unless the node is stopping, and return the saga's quota names.
 
         Args:
             stored: A saga that this node owns.
-            counted: Whether it counts against the memory budget. One that a client's request loads does not.
+            is_admitted: False if a client's request has loaded it, without waiting for room in memory.
         """
         definition = await self._definition_of(stored.saga)
         reservation = QuotaReservation(self._quotas)
         if stored.saga.id not in self._tasks and not self._stopping:
             reservation.move(quota_names(stored.saga, definition, self._context.directory), state_bytes(stored.saga))
-            if counted:
-                self._context.memory.add(stored.saga.id, stored.saga)
+            self._context.memory.add(stored.saga.id, stored.saga, is_admitted=is_admitted)
+            stored = self._context.heartbeats.applied(stored)
             session = stored.saga.client
             handover_time = None if session is None else self._context.uptime.handover_time(session.node)
             adopted = Adopted(self._context.event_context(), handover_time)
@@ -317,7 +317,7 @@ class Supervisor:
             if failures is not None and failures.count >= FAILURES_BEFORE_DEAD_LETTER:
                 stored = await self._open_dead_letter(stored, failures)
             self._tasks.pop(saga_id, None)
-            await self.adopt(stored, counted=True)
+            await self.adopt(stored)
         except UnreadableSagaError as error:
             self._tasks.pop(saga_id, None)
             await self.quarantine(saga_id, error)

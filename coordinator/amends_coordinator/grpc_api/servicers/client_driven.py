@@ -36,6 +36,7 @@ from amends_coordinator.engine.watch import WAIT_STATES
 from amends_coordinator.grpc_api import mapping
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.handlers import parse_request
+from amends_coordinator.grpc_api.message_budget import release_request
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import NAME, Checks
 from amends_coordinator.ports.engine import StartRequest
@@ -218,15 +219,18 @@ class ClientDrivenService:
         step.name, step.action.method = name, request.method
         step.action.request.literals.CopyFrom(request.request)
         role = StepRole.ON_COMPENSATED if request.on_compensated else StepRole.CALL
-        (added,) = await self._templates.steps(RequestedSteps(role, [step]), _descriptors(request, context))
-        if request.on_compensated:
-            stored = await self._sagas.submit(saga_id, AddStep(request.driver, added))
+        added = list(await self._templates.steps(RequestedSteps(role, [step]), _descriptors(request, context)))
+        driver = request.driver
+        del request, step  # The step may wait for long, so this frame keeps no copy of it.
+        if role is StepRole.ON_COMPENSATED:
+            stored = await self._sagas.submit(saga_id, AddStep(driver, added.pop()))
             return pb.ExecuteStepResponse(saga_failure=_saga_failure(stored.saga))
         stored = await self._sagas.submit_and_wait(
             saga_id,
-            AddStep(request.driver, added),
+            AddStep(driver, added.pop()),
             until=lambda saga: saga.failure is not None or has_outcome(saga.intent(name, ACTION)),
             timeout_s=wait_s,
+            on_stored=release_request,
         )
         return pb.ExecuteStepResponse(
             intent=await self._intent(stored, name, context),

@@ -147,7 +147,11 @@ class SagaReader:
         While the saga runs, its client may also need the requests, to compare them with its own.
         """
         definition = await self._definitions.of(stored)
-        (await self._budget.reserve(_whole_bytes(stored))).start_sending()
+        turn = await self._budget.reserve(_whole_bytes(stored))
+        if stored.omitted_bytes:
+            stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
+            definition = definition.for_saga(stored.saga)
+        turn.start_sending()
         return SagaEncoder(stored, definition, ledger_name=self._ledger_name).encode(
             WHOLE_BYTES if context is None else self._limit_bytes(context),
             payload_limit_bytes=WHOLE_BYTES if stored.saga.state is RUNNING else self._saga_limit_bytes,

@@ -3,6 +3,7 @@
 Each request has the admission, validation, errors, deadline and cancellation of a unary call. Memory is bounded in both
 directions: reading pauses while a client exceeds its capacity, and responses beyond `UNREAD_BYTES` are replaced by a
 marker that makes the client repeat the call. Client-driven requests beyond `RECEIVED_BYTES` get the same marker.
+So does a large request while others wait for their turn, because a unary call can wait unread.
 
 A client sends a step's descriptors once, and then only their digest. The cache holds plain bytes, under the principal
 that sent them and a digest that this node computed, so no caller can read or replace another's entry. It saves only the
@@ -26,6 +27,7 @@ from amends.v1 import saga_service_pb2 as api
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.handlers import parse_request
+from amends_coordinator.grpc_api.message_budget import SMALL_BYTES
 from amends_coordinator.grpc_api.response_size import to_bytes
 from amends_coordinator.grpc_api.servicers.client_driven import Batched
 from amends_coordinator.grpc_api.trace_context import trace_context
@@ -145,15 +147,17 @@ class _Stream(ServerStream[_Result]):
         # The fields are copied, because a reference to one would keep the whole frame in memory.
         headers = (("traceparent", message.traceparent), ("tracestate", message.tracestate))
         work: _Work
+        data = message.request
         if not message.method:
-            work, name = partial(self._start, message.request, trace_context(headers)), "StartSaga"
-        elif (call := self._client_driven_call(message, (*headers, ("baggage", message.baggage)))) is not None:
+            work, name = partial(self._start, data, trace_context(headers)), "StartSaga"
+        elif (call := self._client_driven_call(message, data, (*headers, ("baggage", message.baggage)))) is not None:
             work, name = call, CLIENT_DRIVEN_METHODS[message.method][0]
         else:
             return
-        self._spawn(start_id, self._run(start_id, name, work), self._loop.time() + message.timeout_ms / 1_000, name)
+        deadline_s = self._loop.time() + message.timeout_ms / 1_000
+        self._spawn(start_id, self._run(start_id, name, work, len(data)), deadline_s, name)
 
-    def _client_driven_call(self, message: pb.Start, headers: tuple[tuple[str, str], ...]) -> _Work | None:
+    def _client_driven_call(self, message: pb.Start, data: bytes, headers: tuple[tuple[str, str], ...]) -> _Work | None:
         """Return a request's work, or None if it has been answered. Descriptors are cached before the next request."""
         cache, descriptors = self._shared.descriptors, None
         if message.HasField("descriptors"):
@@ -174,14 +178,21 @@ class _Stream(ServerStream[_Result]):
         if not is_served or self._received_bytes > RECEIVED_BYTES:
             self._put(_Result(message.start_id), 0)
             return None
-        return partial(self._drive, message.method, message.request, Batched(headers, descriptors))
+        return partial(self._drive, message.method, data, Batched(headers, descriptors))
 
-    async def _run(self, start_id: int, name: str, work: _Work) -> None:
+    async def _run(self, start_id: int, name: str, work: _Work, size_bytes: int) -> None:
         """Handle one request. Cancellation drops the response but does not stop a saga that is being stored."""
         try:
             self._boundary.tracker.enter()
             try:
-                response = await work()
+                if size_bytes <= SMALL_BYTES:
+                    response = await work()
+                elif self._boundary.large_requests.has_queue:
+                    self._put(_Result(start_id), 0)
+                    return
+                else:
+                    async with self._boundary.large_requests.admitted(size_bytes):
+                        response = await work()
                 self._respond(start_id, response if isinstance(response, bytes) else to_bytes(response))
             finally:
                 self._boundary.tracker.leave()

@@ -238,7 +238,7 @@ class SqlLedger:
     async def take_over(self, saga_id: SagaId) -> StoredSaga | None:
         access = self._opened()
         await access.writer.run(lambda connection: membership.take_over(connection, access.node, saga_id))
-        return await self.load(saga_id)
+        return await self.load_outline(saga_id)
 
     async def due_versions(self, now: Instant) -> dict[SagaId, int]:
         access = self._opened()

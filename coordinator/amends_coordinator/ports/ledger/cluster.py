@@ -102,7 +102,7 @@ class ClusterStore(Protocol):
         ...
 
     async def take_over(self, saga_id: SagaId) -> StoredSaga | None:
-        """Try to become a saga's owner, and return the saga either way. A change of owner increments `version`.
+        """Try to become a saga's owner, and return its outline either way. A change of owner increments `version`.
 
         A saga stays with its owner while an attempt is in flight. A crash suspect is left to `claim`.
         """

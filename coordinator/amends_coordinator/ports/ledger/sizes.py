@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.client import ClientPlan
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.model.client import AddedStep
     from amends_coordinator.core.model.saga import Saga
 
 ROW_BYTES = 1_280
@@ -26,11 +27,15 @@ def state_bytes(saga: Saga) -> int:
     return saga.payload_bytes + ROW_BYTES * (len(saga.intents) + len(saga.dead_letters))
 
 
-def added_step_bytes(saga: Saga) -> int:
-    """Return the size of the steps that a client added."""
-    if not isinstance(saga.plan, ClientPlan):
-        return 0
-    steps = saga.plan.added.values()
-    return sum(
-        ROW_BYTES + len(step.request) + len(step.compensation_request) + len(step.lookup_request) for step in steps
-    )
+def added_step_bytes(saga: Saga, *, start: int = 0) -> int:
+    """Return the size of the steps that a client added, from the position `start` on."""
+    plan, size = saga.plan, 0
+    if isinstance(plan, ClientPlan):
+        for position in range(start, len(plan.added)):
+            size += step_bytes(plan.added[plan.step_at(position).name])
+    return size
+
+
+def step_bytes(step: AddedStep) -> int:
+    """Return the size of one step that a client added."""
+    return ROW_BYTES + len(step.request) + len(step.compensation_request) + len(step.lookup_request)

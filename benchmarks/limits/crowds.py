@@ -1,0 +1,48 @@
+"""Cases for many large requests at once. No limit refuses them, so they must take turns.
+
+These cases check only memory. A saga that queues is written and loaded once more, and none queues at a tenth.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from amends import Committed, Saga
+from amends._client.arguments import pack
+from amends._definition.payloads import to_message
+from amends.v1.saga_service_pb2 import StartSagaRequest
+from benchmarks.limits.harness import Case, Trial
+from benchmarks.limits.payloads import DOCUMENT
+from benchmarks.limits.steps import Job, Work, work, worker
+
+single = Saga("single", input=Job)
+single.step("only", work(Work()))
+
+
+async def client_driven(trial: Trial, number: int) -> None:
+    """This many sagas are open at once, and each has two steps of 1 MB."""
+
+    async def drive() -> None:
+        async with trial.client.open() as saga:
+            for step in ("first", "second"):
+                await saga.call(step, work, Work(step, DOCUMENT))
+        assert isinstance(saga.outcome, Committed), saga.outcome
+
+    await trial.serve(worker)
+    await asyncio.gather(*(drive() for _ in range(number)))
+
+
+async def unary_starts(trial: Trial, number: int) -> None:
+    """A plain gRPC client sends this many starts of 1 MB at once, and retries none."""
+    await trial.serve(worker)
+    first = await trial.client.get((await trial.client.run(single, Job())).saga_id)
+    request = StartSagaRequest(definition_name=single.name, definition_version=first.definition_version)
+    request.input.CopyFrom(pack(to_message(Job, Job(document=DOCUMENT), "input"), "input"))
+    for started in await asyncio.gather(*(trial.sagas.StartSaga(request) for _ in range(number))):
+        await trial.client.handle(single, started.saga.saga_id).result()
+
+
+CASES = [
+    Case("many_client_driven", 60, "saga", client_driven, repeats=1),
+    Case("many_unary_starts", 200, "start", unary_starts, repeats=1),
+]
