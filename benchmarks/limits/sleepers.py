@@ -82,8 +82,9 @@ async def _restart_wake_and_purge(trial: Trial, count: int, job: Job) -> None:
     async with _live_work(trial, "signal all", count):
         await _each(ids, lambda saga_id: trial.client.signal(saga_id, approval, Done()))
         await _until(trial, "SELECT count(*) FROM saga WHERE waits_for LIKE 'on hold%'", count)
+    await _restart(trial)  # Only at the small size would the node still remember all sagas from their signals.
     async with _live_work(trial, "wake all", count):
-        await trial.operator.ReleaseHold(operator.ReleaseHoldRequest(**hold))
+        await trial.operator.ReleaseHold(operator.ReleaseHoldRequest(**hold), wait_for_ready=True)
         await _until(trial, UNFINISHED, 0)
     unpurged = _query(trial, UNPURGED)
     await _restart(trial, RETENTION_S="1")
