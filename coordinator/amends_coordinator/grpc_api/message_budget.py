@@ -35,8 +35,11 @@ SMALL_BYTES = SMALL_REQUEST_BYTES
 LONGEST_TURN_S = 5.0
 """A client that stops reading delays the others for this long."""
 
-LONGEST_REQUEST_TURN_S = 1.0
-"""A request that waits for its saga, or that arrives slowly, delays the others for this long."""
+LONGEST_REQUEST_TURN_S = 5.0
+"""A request that is not stored yet delays the others for this long. A shorter turn would flood a slow ledger."""
+
+LONGEST_READ_S = 1.0
+"""A request that arrives slowly delays the reads of others for this long."""
 
 READ_COUNT = 16
 """The number of requests of unknown size that are read at once."""
@@ -47,11 +50,11 @@ _release_request: ContextVar[Callable[[], None] | None] = ContextVar("release_re
 class NodeOverloadedError(Exception):
     """Large requests fill this node's memory. The request changed nothing; retry after `retry_delay_s`."""
 
-    setting, retry_delay_s = "AMENDS_MAX_RUNNING_BYTES", LONGEST_REQUEST_TURN_S
+    setting, retry_delay_s = "AMENDS_MAX_RUNNING_BYTES", 1.0
 
 
 def release_request() -> None:
-    """Stop counting the current request, whose handler has dropped every copy of it."""
+    """End the turn of a stored request and stop counting it. Its handler must drop or bound the copies it keeps."""
     if (release := _release_request.get()) is not None:
         release()
 
@@ -77,7 +80,7 @@ class RequestBudget:
         loop, is_busy = asyncio.get_running_loop(), self._queued or self._unread or len(self._reads) >= READ_COUNT
         if is_busy and not any(key == SMALL_REQUEST_HEADER for key, _ in context.invocation_metadata() or ()):
             await self._wait_to_read(context.peer())
-        self._reads[token := object()] = loop.time() + LONGEST_REQUEST_TURN_S
+        self._reads[token := object()] = loop.time() + LONGEST_READ_S
         try:
             return await context.read()
         finally:

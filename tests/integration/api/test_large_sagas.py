@@ -192,6 +192,7 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
     monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
     monkeypatch.setattr(message_budget, "CAPACITY_BYTES", 1)
     monkeypatch.setattr(message_budget, "READ_COUNT", 2)
+    monkeypatch.setattr(message_budget, "LONGEST_READ_S", 3_600)
     began, finish, size = asyncio.Event(), asyncio.Event(), message_budget.SMALL_BYTES + 1
 
     async def start(_, request, *__, **___):
@@ -228,6 +229,8 @@ async def test_sdk_sends_a_burst_of_large_starts_that_the_coordinator_would_refu
 
 async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(starting, "CAPACITY_BYTES", 1)
+    monkeypatch.setattr(message_budget, "CAPACITY_BYTES", 1)  # the waiting start must also have ended its turn
+    monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
     saga, given = copies(0), ScenarioInput(note=NOTE * 2)
     async with serving(tmp_path) as coordinator, grpc.aio.insecure_channel(coordinator.address) as channel:
         handle = await coordinator.client.start(saga, given)

@@ -216,3 +216,11 @@ async def test_best_effort_steps_queued_for_memory_fail_only_in_an_outage(cluste
     await asyncio.sleep(170)
     assert states(cluster) == {SagaState.COMMITTED: MANY}
     assert {cluster.saga(str(name)).intents[0].bypassed for name in range(MANY)} == {is_hung}
+
+
+@in_cluster
+async def test_default_budget_allows_the_documented_number_of_large_calls(cluster):
+    node = await cluster.add(takes(20))
+    await start(node, through("only"), range(20), 1_000_000)
+    await asyncio.sleep(5)
+    assert node.running_sagas == 17

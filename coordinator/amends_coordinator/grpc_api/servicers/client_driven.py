@@ -285,18 +285,22 @@ class ClientDrivenService:
     async def CommitSaga(self, request: pb.CommitSagaRequest, context: Origin) -> pb.CommitSagaResponse:
         checks = Checks()
         saga_id = _driven_saga(checks, request.saga_id, request.driver)
-        for index, step in enumerate(request.steps):
-            self._check_step(checks, step, f"steps[{index}].", readable=None)
-            if step.kind not in _COMMIT_KINDS:
-                checks.fault(f"steps[{index}].kind", "must be pivot or retriable; run other steps before the commit")
+        self._check_commit_steps(checks, request)
         wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout)
         checks.raise_if_any()
         steps: tuple[AddedStep, ...] = ()
         if request.steps:
             requested = RequestedSteps(StepRole.COMMIT, request.steps)
             steps = await self._templates.steps(requested, _descriptors(request, context))
+            del requested
+        commit = [Commit(request.driver, steps)]
+        del request, steps  # as in `ExecuteStep`
         stored = await self._sagas.submit_and_wait(
-            saga_id, Commit(request.driver, steps), until=lambda saga: saga.state in WAIT_STATES, timeout_s=wait_s
+            saga_id,
+            commit.pop(),
+            until=lambda saga: saga.state in WAIT_STATES,
+            timeout_s=wait_s,
+            on_stored=release_request,
         )
         return pb.CommitSagaResponse(saga=mapping.saga_with_dead_letters(stored, await self._definitions.of(stored)))
 
@@ -306,6 +310,12 @@ class ClientDrivenService:
         checks.raise_if_any()
         stored = await self._sagas.submit(saga_id, KeepAlive(request.driver))
         return pb.KeepSagaAliveResponse(saga=mapping.saga_summary(stored, await self._definitions.of(stored)))
+
+    def _check_commit_steps(self, checks: Checks, request: pb.CommitSagaRequest) -> None:
+        for index, step in enumerate(request.steps):
+            self._check_step(checks, step, f"steps[{index}].", readable=None)
+            if step.kind not in _COMMIT_KINDS:
+                checks.fault(f"steps[{index}].kind", "must be pivot or retriable; run other steps before the commit")
 
     def _check_step(self, checks: Checks, step: definition_pb.Step, prefix: str, *, readable: str | None) -> None:
         """Check what template validation cannot. Bindings may read only the step `readable`, unless it is None."""

@@ -14,7 +14,7 @@ from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.engine.hashing import is_hash_of
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
-from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES
+from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES, release_request
 from amends_coordinator.grpc_api.trace_context import PROPAGATORS
 from amends_coordinator.grpc_api.validation import NAME, Checks, type_name
 from amends_coordinator.ports.engine import StartRequest
@@ -66,6 +66,7 @@ class StartHandler:
         if held_bytes and self._waiting_bytes >= CAPACITY_BYTES:
             wait_s = 0.0
         self._waiting_bytes += held_bytes
+        release_request()
         try:
             with suppress(LedgerUnavailableError):  # the client must still learn that the saga is durable
                 stored = await self._runner.wait(stored.saga.id, timeout_s=wait_s) or stored
