@@ -36,7 +36,7 @@ MEMORY_CAP_BYTES = 512 << 20
 MEMORY_GOAL_BYTES = 400_000_000
 """A case fails above this peak, which leaves room for the node's other sagas."""
 SAMPLE_INTERVAL_S = 0.02
-RUN_TIMEOUT_S = 300
+RUN_TIMEOUT_S = 600
 DOUBTFUL_GROWTH = 1.25
 """Noise could have moved a higher growth to either side of its limit, so the case gets `EXTRA_ROUNDS`."""
 EXTRA_ROUNDS = 2

@@ -14,6 +14,7 @@ import psycopg
 
 from amends import Committed, Saga
 from amends.v1 import operator_service_pb2 as operator
+from amends_coordinator.ledger.sql.schema import ACTIVE
 from benchmarks.limits.harness import Case, Trial
 from benchmarks.limits.steps import Done, Job, Work, items, work, worker
 
@@ -37,7 +38,9 @@ copier.step("copy", work(Work(document=copier.input.document, reply_bytes=DOCUME
 
 WAITING = "SELECT count(*) FROM intent WHERE step = 'approval' AND state = 'WAITING'"
 UNFINISHED = "SELECT count(*) FROM saga WHERE state <> 'COMMITTED' AND definition_name <> 'small'"
-UNPURGED = "SELECT count(*) FROM saga WHERE NOT purged AND definition_name <> 'small'"
+# To reach `purged` or `waits_for` in the table, SQLite would read every input at each poll.
+UNPURGED = "SELECT count(*) FROM saga WHERE length(input) > 0 AND definition_name <> 'small'"
+HELD = f"SELECT count(*) FROM saga WHERE {ACTIVE} AND goes_first IN (true, false) AND waits_for LIKE 'on hold%'"
 WRITES = "SELECT sum(version) FROM saga WHERE definition_name = 'waiter'"
 
 
@@ -81,7 +84,7 @@ async def _restart_wake_and_purge(trial: Trial, count: int, job: Job) -> None:
     await trial.operator.PlaceHold(operator.PlaceHoldRequest(**hold), wait_for_ready=True)
     async with _live_work(trial, "signal all", count):
         await _each(ids, lambda saga_id: trial.client.signal(saga_id, approval, Done()))
-        await _until(trial, "SELECT count(*) FROM saga WHERE waits_for LIKE 'on hold%'", count)
+        await _until(trial, HELD, count)
     await _restart(trial)  # Only at the small size would the node still remember all sagas from their signals.
     async with _live_work(trial, "wake all", count):
         await trial.operator.ReleaseHold(operator.ReleaseHoldRequest(**hold), wait_for_ready=True)

@@ -49,6 +49,10 @@ async def test_rows_are_readable_with_plain_sql(tmp_path: Path) -> None:
 
 def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
     """Return the plan of a query's first statement."""
+    return "\n".join(str(row[3]) for row in explained(path, run_query, "EXPLAIN QUERY PLAN"))
+
+
+def explained(path, run_query, keyword):
     engine = dialect(path).writer_engine()
     asked: list[tuple[str, Any]] = []
 
@@ -61,8 +65,7 @@ def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
             run_query(connection)
             event.remove(engine, "before_cursor_execute", note)
             statement, values = next(each for each in asked if not each[0].startswith("PRAGMA"))
-            rows = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN {statement}", values).fetchall()
-            return "\n".join(str(row[3]) for row in rows)
+            return connection.exec_driver_sql(f"{keyword} {statement}", values).fetchall()
     finally:
         engine.dispose()
 
@@ -90,6 +93,18 @@ def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
 
         found = plan_for(path, claim)
         assert found.startswith("SEARCH saga USING INDEX ix_saga_due (goes_first=? AND due_time<?)")
+
+
+@pytest.mark.parametrize("left", [{}, {quota_queue("bank"): 0}])
+def test_claims_read_no_column_behind_the_input(tmp_path, left):
+    """SQLite reads a whole input to reach a later column, so each claim would read the inputs of the whole backlog."""
+    path, room = make_file(tmp_path), ClaimQuota(each=5, left=left)
+    claim = partial(tasks.claim, node_id=NODE, now=after(1), limit=5, held=frozenset(), room=room)
+    program = [row[1:4] for row in explained(path, claim, "EXPLAIN")]
+    [(page,)] = query(path, "SELECT rootpage FROM sqlite_master WHERE name = 'saga'")
+    cursors = {cursor for opcode, cursor, root in program if (opcode, root) == ("OpenRead", page)}
+    read = {column for opcode, cursor, column in program if opcode == "Column" and cursor in cursors}
+    assert max(read) < [row[1] for row in query(path, "PRAGMA table_info(saga)")].index("input")
 
 
 def test_retention_uses_its_index(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0015"
+REVISION = "0016"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -229,7 +229,8 @@ saga = Table(
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
     ),
-    _index_where("ix_saga_due", ACTIVE, "goes_first", "due_time", "waits_for"),
+    # It has every column after `input` that a claim reads. In the table, SQLite reads the whole input to reach one.
+    _index_where("ix_saga_due", ACTIVE, "goes_first", "due_time", "waits_for", "deadline_time", "format"),
     Index("ix_saga_state", "state", "created_time", "id"),
     _index_where("ix_saga_definition", SETTLED, "definition_name", "state", "created_time", "id"),
     _index_where("ix_saga_definition_version", SETTLED, "definition_version", "state", "created_time", "id"),

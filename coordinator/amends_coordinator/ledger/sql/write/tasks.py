@@ -115,7 +115,7 @@ def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[A
     )
     fits = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out) if any_saturated else true()
     fits = and_(fits, saga.c.format <= FORMAT)
-    if skip_large:  # CASE fixes the order, because SQLite reads a saga's whole input to reach the columns after it.
+    if skip_large:  # CASE keeps the subquery from becoming a join, which could change the plan.
         fits = case((sizes.IS_MARKED_LARGE, false()), else_=fits)
     return (
         select(saga.c.id, saga.c.owner, saga.c.waits_for, timed_out)
