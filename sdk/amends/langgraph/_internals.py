@@ -1,20 +1,24 @@
 """Every name and format that the adapter uses and LangGraph does not document.
 
-The public API does not report an `interrupt()` whose exception is caught, a `@task` call that gets a stored result, or
-the nodes that a checkpoint waits for. `is_supported` tests these names on a real graph, so that a LangGraph release
-that changes one is refused before it can commit a saga wrongly.
+The public API does not report which question gets an answer, an `interrupt()` whose exception is caught, a `@task` call
+that gets a stored result, or the nodes that a checkpoint waits for. `is_supported` tests these names on a real graph,
+so that a LangGraph release that changes one is refused before it can commit a saga wrongly.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
+import threading
 from contextlib import suppress
 from contextvars import Context
+from inspect import currentframe
+from traceback import walk_stack
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
 
+import langgraph.types
 from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_config
@@ -36,20 +40,52 @@ COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
 
 
-def hooks(on_question: Callable[[int], object], on_call: Callable[[str, object], None]) -> dict[str, object]:
+class Unanswered(NamedTuple):
+    """Makes `interrupt()` raise, with the id that `interrupt_id` returns for this number."""
+
+    number: int
+
+
+_current = threading.local()
+
+
+class _UnstoredAnswers(list[object]):
+    """Replaces a task's list of answers, which LangGraph would store and replay by order without calling the hook.
+
+    `interrupt()` reads the length twice: to assert that it is the call's index, and to build the id of a question.
+    """
+
+    def __bool__(self) -> bool:
+        return False
+
+    def __len__(self) -> int:
+        return cast("int", vars(_current).pop("length", super().__len__()))
+
+    def append(self, _answer: object, /) -> None:
+        """Drop the answer. The adapter stores it with its question."""
+
+
+def interrupt_id(task: str, number: int) -> str:
+    return cast("str", vars(langgraph.types)["_interrupt_id"](task, number))
+
+
+def hooks(on_question: Callable[[object], object], on_call: Callable[[str, object], None]) -> dict[str, object]:
     """Return the `configurable` entries that make LangGraph call two functions, in the context of a running task.
 
     They also turn off the cache of the graph and its subgraphs. A hit would skip a step or an approval, and only a run
     shows whether a node or a `@task` has one.
 
     Args:
-        on_question: Called by an `interrupt()` that has no answer, with the number of answers that its task has. It
-            returns an answer, or None to raise `GraphInterrupt`.
+        on_question: Called by each `interrupt()` with its value. It returns an answer or `Unanswered`.
         on_call: Called with the namespace and the arguments of each `@task` call.
     """
 
     def get_null_resume(_consume: bool = False) -> object:
-        return on_question(len(get_config().get("configurable", {})["__pregel_scratchpad"].resume))
+        call = next(frame.f_locals for frame, _ in walk_stack(currentframe()) if frame.f_code is interrupt.__code__)
+        scratchpad, answer = call["scratchpad"], on_question(call["value"])
+        object.__setattr__(scratchpad, "resume", _UnstoredAnswers(scratchpad.resume))
+        _current.length = answer.number if isinstance(answer, Unanswered) else call["idx"]
+        return None if isinstance(answer, Unanswered) else answer
 
     def on_event(event: tuple[tuple[str, ...], str, Any]) -> None:
         graph, _, payload = event
@@ -153,7 +189,8 @@ async def is_supported() -> bool:
 
 
 async def _probe() -> bool:
-    answers, calls, seen = ["yes", None], list[object](), list[object]()
+    answers: dict[object, object] = {"first": "yes", "second": Unanswered(7)}
+    calls, seen = list[object](), list[object]()
 
     async def called(_: int) -> None:
         seen.append(is_call(get_config().get("metadata", {})))
@@ -163,8 +200,8 @@ async def _probe() -> bool:
             await cast("Any", task)(cache_policy=CachePolicy())(called)(1)
 
     async def second(_: object) -> None:
-        seen.append(interrupt(""))
-        interrupt("")
+        seen.append(interrupt("first"))
+        interrupt("second")
 
     async def last(_: object) -> None:
         """Wait behind a join and a `Send`."""
@@ -176,10 +213,12 @@ async def _probe() -> bool:
     builder.add_node(first).add_node(second).add_node(last).add_edge(START, "first")
     builder.add_conditional_edges("first", route).add_edge(["first", "second"], "last")
     graph = builder.compile(saver := InMemorySaver(), cache=InMemoryCache[Any](), interrupt_after=["first"])
-    config: Any = {"configurable": {"thread_id": "1", **hooks(answers.__getitem__, lambda _, a: calls.append(a))}}
+    config: Any = {"configurable": {"thread_id": "1", **hooks(answers.get, lambda _, a: calls.append(a))}}
     await graph.ainvoke({}, config)
-    await graph.ainvoke(Command(goto="second"), config)
+    (asked,) = (await graph.ainvoke(Command(goto="second"), config))[INTERRUPT_CHANNEL]
     head = cast("CheckpointTuple", await saver.aget_tuple(config))
     waiting = [("last", False, True), ("last", True, False), ("second", False, True)]
-    found = calls, seen, sorted(triggers(head).values()), len(waiting_tasks(head)), len(command_writes(head))
-    return found == ([((1,), {})] * 2, [True, True, "yes"], waiting, 1, 1)
+    (paused,) = waiting_tasks(head)
+    stored = [value for _, channel, value in head.pending_writes or () if channel == RESUME_CHANNEL and value]
+    found = calls, seen, sorted(triggers(head).values()), len(command_writes(head)), asked.id, stored
+    return found == ([((1,), {})] * 2, [True, True, "yes"], waiting, 1, interrupt_id(f"second:{paused}", 7), [])

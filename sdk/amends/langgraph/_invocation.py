@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import uuid4
 
 from langchain_core.runnables.config import merge_configs, var_child_runnable_config
@@ -24,10 +23,10 @@ from amends.langgraph._internals import (
     is_supported,
     triggers,
 )
-from amends.langgraph._tasks import PASSED_NOTE, QUESTION_NOTE, Tasks
+from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
+from amends.langgraph._tasks import PASSED_NOTE, Tasks
 from amends.langgraph._thread import (
     SAGA_KEY,
-    STORE_POLL_S,
     GraphRunError,
     Thread,
     checkpoint_of,
@@ -36,9 +35,10 @@ from amends.langgraph._thread import (
     next_superstep,
     recorded,
 )
+from amends.langgraph._turns import take_turn
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import AsyncGenerator, Generator
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
@@ -50,9 +50,13 @@ if TYPE_CHECKING:
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
-UPDATE_WAIT_S = 5.0
-"""How long a repeat waits for the first run to store a command. After that, the first run counts as crashed."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
+
+
+class _Answer(NamedTuple):
+    slot: str
+    digest: str
+    value: object
 
 
 class Invocation:
@@ -74,8 +78,9 @@ class Invocation:
         self._graph, self._config, self._saga_id, self._options = graph, config, saga_id, options
         self._starts, self.stays_paused = not (given is None or isinstance(given, Command)), False
         self._input: Any = given
-        self._typed_answers: dict[str, str] = {}
-        self._answers: dict[str, dict[str, object]] = {}
+        self._shown: list[str] = []
+        self._fresh: dict[str, object] = {}
+        self._overlapped = False
         self._own: CheckpointTuple | None = None
         with _as_root_graph():
             self._merged = merge_configs(graph.config, config)
@@ -126,6 +131,19 @@ class Invocation:
                 f"({', '.join(waiting)}), which this saga would inherit; use a new thread_id"
             )
 
+    @asynccontextmanager
+    async def turn(self) -> AsyncGenerator[None]:
+        """Wait until no other resume of the saga runs. A plain answer is for the question that waits before that."""
+        if self._own is None or not await self.thread.inputs():
+            yield
+            return
+        self._shown = [each.id for each in (await self.state(latest=True)).interrupts]
+        async with take_turn(self.thread) as self._overlapped:
+            self._own = await self.thread.latest_of(self._saga_id)
+            if self._overlapped and not self._starts and self._input is not None and self._input.resume is not None:
+                await self._check_first(_answers_by_id(self._input.resume, self._shown))  # the saga may have ended
+            yield
+
     def check_saga(self, saga: Saga) -> None:
         """Refuse a saga that another thread or input began. One from `client.attach` has no labels to compare."""
         if THREAD_LABEL in saga.labels:
@@ -155,7 +173,7 @@ class Invocation:
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
                 "call update_state(config, None) and resume with None to get the questions again"
             )
-        if self._starts:
+        if self._starts or (self._input is None and self._overlapped):
             await self._repeat(state)
         elif self._input is not None and self._input.resume is not None:
             await self._claim_answers(state, self._input)
@@ -192,7 +210,11 @@ class Invocation:
         """Run the graph until it pauses or ends."""
         if self.stays_paused:
             return
-        tasks.answers = self._answers
+        # An answer from a call that started no node does not count, because that call's `update` may be lost.
+        accepted = {*self._fresh, *(slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE))}
+        stored = {key: each for key, each in (await self._answers()).items() if each.slot in accepted}
+        answers = {key: self._fresh.get(each.slot, each.value) for key, each in stored.items()}  # keeps a tuple a tuple
+        await tasks.questions.recall(self.thread, answers, list(self._fresh))
         ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": tasks.handlers}
         given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
         options = {**self._options, "durability": "async" if given in (None, "exit") else given}
@@ -204,10 +226,13 @@ class Invocation:
 
     async def refuse_invalid_answer(self, error: Exception) -> None:
         """Refuse the call if its answer has failed a `response_schema`, and let the interrupt take another answer."""
-        if self._typed_answers and is_invalid_resume(error):
-            for each in (await self.state()).interrupts:
-                if slot := self._typed_answers.get(each.id):
-                    await self.thread.note(INVALID_NOTE, slot, slot)
+        if not is_invalid_resume(error):
+            return
+        answers, pending = await self._answers(), (await self.state()).interrupts
+        typed = [each.id for each in pending if each.response_schema is not None]
+        if slots := [answers[key].slot for key in typed if key in answers]:
+            for slot in slots:
+                await self.thread.note(INVALID_NOTE, slot, slot)
             raise GraphRunError("the answer does not match the interrupt's response_schema; answer again") from error
 
     async def state(self, *, latest: bool = False) -> StateSnapshot:
@@ -251,15 +276,15 @@ class Invocation:
         LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.
         """
         pending, resume = [each.id for each in state.interrupts], cast("object", command.resume)
-        answers = _answers_by_id(resume, pending)
+        answers = _answers_by_id(resume, self._shown)
         digests = {key: self.thread.digest(answer) for key, answer in answers.items()}
-        invalid = await self.thread.notes(INVALID_NOTE)
-        given = await self._first_answers(invalid)
+        given = {key: each.digest for key, each in (await self._answers()).items()}
+        asked = {key for key, *_ in await self.thread.notes(QUESTION_NOTE)}.intersection(pending)
         if (state.metadata or {}).get("source") != "update":  # otherwise a plain answer may be for a dropped question
             given[""] = digests[""] if digests.get("") in given.values() else ""
-        if any(key not in pending and given.get(key) != digest for key, digest in digests.items()):
+        if any(key not in asked and given.get(key) != digest for key, digest in digests.items()):
             raise GraphRunError(
-                "no interrupt waits for this answer: another run has answered it, or it has not been asked since "
+                "no interrupt waits for this answer: another run has answered it, or run_graph has not asked it since "
                 "update_state; resume with None to get the pending questions"
             )
         if not (fresh := {key: answers[key] for key in pending if key in answers}):
@@ -271,28 +296,30 @@ class Invocation:
                 "LangGraph would keep the update and goto of an answer that fails its response_schema; "
                 "send them in their own Command, and then answer"
             )
-        # A note cannot be replaced, so each invalid answer moves its interrupt to a new slot.
-        slots = {key: key + "+" * len({slot for slot in invalid if slot.startswith(key)}) for key in fresh}
-        for key, slot in slots.items():
-            await self.thread.note(ANSWER_NOTE, slot, [slot, digests[key]])
-        if any(digests.get(key, first) != first for key, first in (await self._first_answers(invalid)).items()):
-            raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
+        await self._check_first(fresh)
         if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
             command = replace(command, update=None, goto=())
-        self._typed_answers = {key: slots[key] for key in typed}
-        # LangGraph would give a plain answer to any question, and an answer by id to any tool call of its task. In a
-        # subgraph with `checkpointer=False`, the ids change with each run. So `Tasks.on_question` delivers the answers.
-        asked = {each.id: self.thread.digest(each.value) for each in state.interrupts if each.id in fresh}
-        by_id = dict(fresh)  # those that remain were asked outside `run_graph`
-        for key, question, place, tool_call in await self.thread.notes(QUESTION_NOTE):
-            if asked.get(key) == question:
-                self._answers.setdefault(place, {})[tool_call] = fresh[key]
-                by_id.pop(key, None)
-        self._input = replace(command, resume=by_id or None) if by_id or command.update or command.goto else None
+        invalid = await self.thread.notes(INVALID_NOTE)
+        for key, answer in fresh.items():
+            # A note cannot be replaced, so each invalid answer moves its interrupt to a new slot.
+            slot = key + "+" * len({each for each in invalid if each.startswith(key)})
+            await self.thread.note(ANSWER_NOTE, slot, [slot, digests[key], answer])
+            self._fresh[slot] = answer
+        # LangGraph matches answers to questions by order, so `Tasks.on_question` delivers them instead.
+        self._input = replace(command, resume=None) if command.update or command.goto else None
 
-    async def _first_answers(self, invalid: list[str]) -> dict[str, str]:
-        """Return the digest of each interrupt's first answer, without the answers in the `invalid` slots."""
-        return {slot.rstrip("+"): first for slot, first in await self.thread.notes(ANSWER_NOTE) if slot not in invalid}
+    async def _check_first(self, answers: dict[str, object]) -> None:
+        given = await self._answers()
+        if any(key in given and given[key].digest != self.thread.digest(each) for key, each in answers.items()):
+            raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
+
+    async def _answers(self) -> dict[str, _Answer]:
+        """Return the stored answers by interrupt id, without those that have failed their `response_schema`."""
+        invalid, stored = (
+            await self.thread.notes(INVALID_NOTE),
+            map(_Answer._make, await self.thread.notes(ANSWER_NOTE)),
+        )
+        return {each.slot.rstrip("+"): each for each in stored if each.slot not in invalid}
 
     async def _is_applied(self, state: StateSnapshot, command: Command[Any], interrupts: list[str]) -> bool:
         """Whether an earlier run has stored the command's `update` and `goto`. LangGraph would apply both copies."""
@@ -305,10 +332,8 @@ class Invocation:
         if first == run:
             return False
         if interrupts or others == earlier:
-            for _ in range(int(UPDATE_WAIT_S / STORE_POLL_S)):
-                if await self._count_updates(place) > before:
-                    return True
-                await asyncio.sleep(STORE_POLL_S)
+            if await self._count_updates(place) > before:
+                return True
             if place == checkpoint_id:
                 return False
         raise GraphRunError(
@@ -336,6 +361,8 @@ def _answers_by_id(resume: object, pending: list[str]) -> dict[str, object]:
     if is_by_id(resume):
         if not answers:
             raise GraphRunError("LangGraph takes an empty dict as no answer; use Command(resume={id: {}})")
+        if any(answer is None for answer in answers.values()):
+            raise GraphRunError('None is no answer; use another value, such as False or ""')
         return answers
     if len(pending) > 1:
         raise GraphRunError("several interrupts are pending; answer them by id, with Command(resume={id: answer})")

@@ -95,6 +95,11 @@ class Records:
             task for task in self._records.copy() if step in self.claimed_by(task) and not self.last(task)[0].failed
         }
 
+    def finished_calls(self, calls: dict[str, str], step: str) -> set[str]:
+        """Return the `@task` calls among `calls` that have succeeded and claim a step."""
+        claiming = (task for task, arguments in calls.copy().items() if step in self.claimed_by(task, arguments))
+        return {task for task in claiming if not self.last(task)[0].failed}
+
     def claims(self, record: Record) -> set[str]:
         return set(record.steps).union(*(self.claimed_by(*call) for call in record.calls.items()))
 

@@ -90,7 +90,8 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
     """Start or resume a graph whose nodes and tools add steps to one saga, with `current_saga()`.
 
     A pause keeps the saga open, an exception rolls it back, and the end of the graph commits it. A cancelled or killed
-    run decides nothing: call again to continue. If the saga has already ended, no node runs.
+    run decides nothing: call again to continue. If the saga has already ended, no node runs. Resumes of one saga
+    run one at a time, so a call may wait for another.
 
     Args:
         client: An open client.
@@ -129,8 +130,8 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         labels={**(labels or {}), **invocation.labels},
         metadata=metadata,
     )
-    ending = _Ending(sorted({*required_steps, *invocation.recorded(REQUIRED_KEY).split()}), pivot, then)
-    async with GraphSaga(attached, invocation.thread) as saga:
+    async with invocation.turn(), GraphSaga(attached, invocation.thread) as saga:
+        ending = _Ending(sorted({*required_steps, *invocation.recorded(REQUIRED_KEY).split()}), pivot, then)
         return await _run(saga, invocation, ending)
 
 

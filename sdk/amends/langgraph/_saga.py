@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from langchain_core.runnables import ensure_config
@@ -18,7 +19,7 @@ from amends.langgraph._thread import GraphRunError, Thread
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from amends._client.step_requests import DeferredStep
     from amends.v1.saga_pb2 import Saga
@@ -66,14 +67,14 @@ class GraphSaga(AttachedSaga):
         dropped = (in_flight | (steps & {each.step for each in actions})) - rejected
         return dropped_error(dropped) if dropped else None
 
-    async def call(self, name: str, *args: Any, **options: Any) -> Any:
-        return await self._tracked(name, self._call(name, *args, **options))
+    def call(self, name: str, *args: Any, **options: Any) -> Any:
+        return self._required(name, partial(self._call, name, *args, **options))
 
-    async def on_compensated(self, name: str, *args: Any, **options: Any) -> None:
-        await self._tracked(name, super().on_compensated(name, *args, **options))
+    def on_compensated(self, name: str, *args: Any, **options: Any) -> Any:
+        return self._required(name, partial(super().on_compensated, name, *args, **options))
 
-    async def abort(self, reason: str = "") -> Any:
-        return await self._tracked("abort()", super().abort(reason))
+    def abort(self, reason: str = "") -> Any:
+        return self._required("abort()", partial(super().abort, reason))
 
     async def commit(self, **_: Any) -> NoReturn:
         self.failures["commit()"] = error = GraphRunError(
@@ -94,7 +95,7 @@ class GraphSaga(AttachedSaga):
     async def _call(self, name: str, *args: Any, **options: Any) -> Any:
         self._running()
         if options.get("read_only"):
-            return await super().call(name, *args, **options)
+            return await super().call(await self.tasks.name_read(name), *args, **options)
         attempt = await self.tasks.request(name)
         try:
             result = await super().call(name, *args, **options)
@@ -103,6 +104,16 @@ class GraphSaga(AttachedSaga):
             raise
         await self.tasks.claim(name, attempt)
         return result
+
+    def _required(self, name: str, request: Callable[[], Awaitable[Any]]) -> Any:
+        """Return a coroutine for the request. Its node fails if it ends before the coroutine has started."""
+        on_start = self.tasks.expect_await(f"the call of {name}")
+
+        async def run() -> Any:
+            on_start()
+            return await self._tracked(name, request())
+
+        return run()
 
     async def _tracked(self, name: str, request: Awaitable[Any]) -> Any:
         if asyncio.get_running_loop() is not self.loop:  # a sync node has called `asyncio.run`

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Collection
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import pairwise
+from itertools import count, pairwise
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables.config import var_child_runnable_config
@@ -21,24 +22,30 @@ from langgraph.constants import END
 from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
 from langgraph.types import Command, Send, interrupt
 
-from amends.langgraph._internals import TASK_KEY, is_by_id, is_call, slot_of, triggers
+from amends.langgraph._internals import TASK_KEY, Unanswered, is_by_id, is_call, slot_of, triggers
+from amends.langgraph._questions import MAX_UNUSED_ANSWERS, Questions
 from amends.langgraph._records import Record, Records, node_of
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Generator, Iterable
+    from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
-QUESTION_NOTE, PLAIN_NOTE, DELIVERED_NOTE = "amends_question", "amends_plain_answer", "amends_delivered"
+PLAIN_NOTE, READ_NOTE = "amends_plain_answer", "amends_read"
 UNANSWERED = "the graph continued past an unanswered interrupt in {}; let GraphInterrupt propagate"
 CUT_OFF = "the graph continued after a handoff, an error or a timeout had cut off {}; join a parallel branch first"
 UNREAD = "{} left the stream of a subgraph, which may have had more nodes; read the stream to its end"
-OTHER_TOOL_CALL = (
-    "a tool call in {} would get the answer to another call's question; Send each call to its own task, "
-    "and let the model choose in an earlier node"
+CHANGING = (
+    "{} asks another question at each restart, so no answer reaches it; "
+    "compute a time, a price or a model's output in an earlier node or a @task, and ask in a fixed order"
+)
+NOT_AWAITED = "{} was never awaited in {}; await it, and call a sync tool from an async node with `await tool.ainvoke`"
+SHARED = (
+    "parallel calls of {} share the checkpoints of a subgraph with checkpointer=True; "
+    "compile the subgraph without that option, or call it from one task at a time"
 )
 REUSED = "{} gave its subgraph a plain answer, which LangGraph would reuse for the next question; answer by id"
 SEPARATE = (
@@ -48,7 +55,7 @@ SEPARATE = (
 DETACHED = "{} ran without its node's config, or after its node had ended; pass the node's config, and await the call"
 UNDELIVERED = "{} restarted and did not ask again, so it would ignore its answer; ask on each run, or resume with None"
 REPEATED = (
-    "an earlier node has already called step {!r}, which would not run again; "
+    "the graph has already called step {!r}, which would not run again; "
     "number the name if each call must act, or keep the first result in the state"
 )
 UNKNOWN = "the graph has skipped a goto or a Send, because it has no node {}"
@@ -97,6 +104,7 @@ class Attempt:
         routes: The nodes that the attempt has named in a `goto` or a `Send`.
         tools: The tools that are running.
         subgraphs: The subgraphs that are running.
+        counters: Numbers the equal questions and the equal reads of the attempt.
         subgraphs_before: How many subgraphs the task's earlier attempts in this run have invoked.
         error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
         frames: The frames that `error` had passed when the attempt ended.
@@ -118,6 +126,7 @@ class Attempt:
     routes: set[str] = field(default_factory=set[str])
     tools: set[UUID] = field(default_factory=set[UUID])
     subgraphs: set[UUID | None] = field(default_factory=set[UUID | None])
+    counters: dict[str, Iterator[int]] = field(default_factory=dict[str, Any])
     error: BaseException | None = None
     subgraphs_before: int = 0
     frames: int = 0
@@ -135,6 +144,10 @@ class Attempt:
         later = frames[: max(len(frames) - self.frames, 0)]
         return any(frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame in later)
 
+    def key(self, digest: str) -> str:
+        """Name the next question or read with this digest. A restarted task gets the same names."""
+        return f"{self.place} {digest} {next(self.counters.setdefault(digest, count()))}"
+
     def nodes(self, run_id: UUID | None) -> list[Attempt]:
         """Return the tasks of the subgraph that has this run id."""
         return [each for each in self.children.values() if each.parent_run_id == run_id and each.arguments is None]
@@ -151,7 +164,6 @@ class Tasks(GraphCallbackHandler):
     Attributes:
         started: Whether any node has started.
         at_breakpoint: Whether a static breakpoint has stopped this run.
-        answers: For the place of each question that this run answers, the answer by `ToolCall.digest`.
         lost: The steps that the graph must request again, because their checkpoints are gone.
         errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
     """
@@ -161,7 +173,7 @@ class Tasks(GraphCallbackHandler):
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started = self.at_breakpoint = False
         self.lost = set[str]()
-        self.answers: dict[str, dict[str, object]] = {}
+        self.questions = Questions(self._note)
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
         self._root: UUID | None = None
@@ -171,7 +183,10 @@ class Tasks(GraphCallbackHandler):
         self._ended: list[Attempt] = []
         self._plain_runs = set[UUID | None]()
         self._subgraph_counts: dict[str, int] = {}
-        self._asking: dict[UUID | None, str] = {}
+        self._parents: dict[UUID | None, UUID | None] = {}
+        self._failed = set[UUID | None]()
+        self._holders: dict[str, set[UUID | None]] = {}
+        self._graph_callers: dict[str, Attempt] = {}
         self._notes: dict[tuple[str, tuple[object, ...]], bool] = {}
         self._superstep = -1
         self._storing = asyncio.Lock()
@@ -214,7 +229,7 @@ class Tasks(GraphCallbackHandler):
             self._begin(attempt)
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
-        self._enter(run_id, attempt, self._tool_calls.get(parent))
+        self._enter(run_id, parent, attempt, self._tool_calls.get(parent))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = self._parent(details)
@@ -223,27 +238,25 @@ class Tasks(GraphCallbackHandler):
         call = self._tool_calls.get(parent)
         if call_id := details.get("tool_call_id"):
             call = ToolCall(call_id, self._digest([serialized.get("name"), details.get("inputs") or input_str]))
-        self._enter(run_id, attempt, call)
+        self._enter(run_id, parent, attempt, call)
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) is not None:
             attempt.tools.discard(run_id)
 
-    def on_question(self, answered: int) -> object:
+    def on_question(self, question: object) -> object:
         """Return the answer for an `interrupt()`, or note that it is about to raise."""
         if (attempt := self._runs.get(run_id := _run_id())) is None:
             raise self.errors.setdefault("", GraphRunError(DETACHED.format("interrupt()")))
         self._check_not_asked()
-        place, tool_call = f"{attempt.place} {answered}", self._tool_calls.get(run_id, ToolCall()).digest
-        if answers := self.answers.get(place):
-            if tool_call not in answers:
-                raise self._refuse(attempt, OTHER_TOOL_CALL)
-            self._note(DELIVERED_NOTE, place)
-            return answers[tool_call]
-        self._asking[run_id] = place
+        key = attempt.key(self._digest([question, self._tool_calls.get(run_id, ToolCall()).digest]))
+        if (answer := self.questions.deliver(key)) is not None:
+            return answer
+        if len(self.questions.unused(f"{attempt.place} ")) >= MAX_UNUSED_ANSWERS:
+            raise self._refuse(attempt, CHANGING)
         self._interrupted(attempt)
         ASKED.set(attempt)
-        return None
+        return Unanswered(self.questions.ask(attempt.task, key))
 
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
@@ -259,7 +272,8 @@ class Tasks(GraphCallbackHandler):
     def on_resume(self, event: GraphResumeEvent) -> None:
         if (attempt := self._runs.get(event.run_id)) is None:
             return
-        attempt.resumed.append(("|".join(event.checkpoint_ns), event.checkpoint_id))
+        self._use_subgraph(attempt, namespace := "|".join(event.checkpoint_ns))
+        attempt.resumed.append((namespace, event.checkpoint_id))
         if event.run_id in self._plain_runs:  # its answer replaces a stored one
             self._note(PLAIN_NOTE, event.checkpoint_id)
         elif (PLAIN_NOTE, (event.checkpoint_id,)) in self._notes:
@@ -279,15 +293,13 @@ class Tasks(GraphCallbackHandler):
         self.on_tool_end(None, run_id=run_id)
         if (attempt := self._runs.get(run_id)) is None:
             return
+        if not isinstance(error, ParentCommand):
+            self._failed.add(run_id)
         codes = (frame.f_code for frame, _ in walk_tb(error.__traceback__))
         if isinstance(error, KeyError | RuntimeError) and interrupt.__code__ in list(codes)[-2:]:
             self._refuse(attempt, DETACHED.format("interrupt() in {}"))
         elif isinstance(error, GraphInterrupt):
             self._interrupted(attempt)
-            if place := self._asking.pop(run_id, None):
-                tool_call = self._tool_calls.get(run_id, ToolCall()).digest
-                for each in error.args[0]:
-                    self._note(QUESTION_NOTE, each.id, self._digest(each.value), place, tool_call)
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
@@ -297,6 +309,20 @@ class Tasks(GraphCallbackHandler):
                 self._requesters.setdefault(step, set()).update(path.values())
             else:
                 self._unsent.add(step)
+
+    def expect_await(self, call: str) -> Callable[[], object]:
+        """Count a new coroutine as unfinished work of the current task. Return the function to call when it starts."""
+        attempt, token = self._runs.get(_run_id()), uuid4().hex
+        unfinished = attempt.unfinished if attempt else {}
+        unfinished[token] = NOT_AWAITED.format(call, node_of(attempt.task if attempt else ""))
+        return lambda: unfinished.pop(token)
+
+    async def name_read(self, step: str) -> str:
+        """Return the name for a read-only call. Each call after the first gets a suffix, so that it reads again."""
+        attempt, tool_call = self._runs.get(run_id := _run_id()), self._tool_calls.get(run_id, ToolCall())
+        key = attempt.key(f"{step} {tool_call.digest}") if attempt else uuid4().hex
+        await self._thread.note(READ_NOTE, step, [step, key])
+        return step if [step, key] in await self._thread.notes(READ_NOTE) else f"{step[:47]}_{self._digest(key)}"
 
     async def request(self, step: str) -> Attempt:
         """Record that the current task is about to request a step."""
@@ -318,15 +344,14 @@ class Tasks(GraphCallbackHandler):
     async def claim(self, step: str, attempt: Attempt) -> None:
         """Give a step to the attempt that got its result, unless the graph has come back to the step's name."""
         attempt.steps.add(step)
-        if not (holders := self._records.finished_with(step) - {each.task for each in attempt.nesting}):
-            return
-        earlier = await self._requesters_of("", self._paths[step][0].checkpoint_id)
-        for caller, each in pairwise(attempt.nesting):
-            earlier |= {node.task for node in caller.nodes(each.parent_run_id) if node.superstep < each.superstep}
-            for namespace, checkpoint_id in caller.resumed:
-                earlier |= await self._requesters_of(namespace, checkpoint_id) if namespace == each.graph else set()
-        if holders & earlier:
-            raise GraphRunError(REPEATED.format(step))
+        runs, run_id = {cast("UUID | None", each.run_id) for each in attempt.nesting}, _run_id()
+        while run_id in self._parents:
+            runs.add(run_id)
+            run_id = self._parents[run_id]
+        # Only the retry of a runnable that has failed may repeat a step of this run.
+        earlier, self._holders[step] = self._holders.get(step), runs
+        if (earlier and not earlier & self._failed) or await self._is_finished(step, attempt):
+            raise self._refuse(attempt, REPEATED.format(step))
 
     def discard(self, step: str) -> None:
         """Forget a step that had no effect."""
@@ -364,8 +389,30 @@ class Tasks(GraphCallbackHandler):
             await self._thread.note(kind, str(value), list(value))
             self._notes[kind, value] = True
 
+    async def _is_finished(self, step: str, attempt: Attempt) -> bool:
+        """Whether a task that has succeeded, in any run, claims the step and leads to this attempt."""
+        own = {each.task for each in attempt.nesting}
+        if any(self._records.finished_calls(each.calls, step) - own for each in attempt.nesting):
+            return True
+        if not (holders := self._records.finished_with(step) - own):
+            return False
+        earlier = await self._requesters_of("", self._paths[step][0].checkpoint_id)
+        for caller, each in pairwise(attempt.nesting):
+            earlier |= {node.task for node in caller.nodes(each.parent_run_id) if node.superstep < each.superstep}
+        for namespace, checkpoint_id in [resumed for each in attempt.nesting for resumed in each.resumed]:
+            earlier |= await self._requesters_of(namespace, checkpoint_id)
+        return bool(holders & earlier)
+
+    def _use_subgraph(self, caller: Attempt, namespace: str) -> None:
+        """Refuse a namespace that another task still needs. With `checkpointer=True`, it has no task ids."""
+        other, self._graph_callers[namespace] = self._graph_callers.get(namespace, caller), caller
+        is_live = other.run_id in self._runs or isinstance(other.error, GraphInterrupt)
+        if other.task != caller.task and is_live and other.nesting[0].superstep == caller.nesting[0].superstep:
+            raise self._refuse(caller, SHARED)
+
     def _begin(self, attempt: Attempt) -> None:
         self.started = True
+        self.questions.accept()
         if attempt.parent is None and attempt.superstep > self._superstep:  # no earlier task can be retried now
             self._superstep = attempt.superstep
             if error := self._unfinished(attempt.superstep):
@@ -378,6 +425,7 @@ class Tasks(GraphCallbackHandler):
         if attempt.parent is not None:
             attempt.parent.children[attempt.task] = attempt
             if attempt.arguments is None:
+                self._use_subgraph(attempt.parent, attempt.graph)
                 attempt.parent.subgraphs.add(attempt.parent_run_id)
                 self._note(PASSED_NOTE, attempt.graph, attempt.superstep)
 
@@ -417,9 +465,9 @@ class Tasks(GraphCallbackHandler):
         except Exception:  # noqa: BLE001 - LangGraph does not store arguments, so they can be any object
             return ""
 
-    def _enter(self, run_id: UUID, attempt: Attempt | None, tool_call: ToolCall | None) -> None:
+    def _enter(self, run_id: UUID, parent: UUID | None, attempt: Attempt | None, tool_call: ToolCall | None) -> None:
         if attempt is not None:
-            self._runs[run_id] = attempt
+            self._runs[run_id], self._parents[run_id] = attempt, parent
             if tool_call and attempt.run_id != run_id:
                 self._tool_calls[run_id] = tool_call
 
@@ -533,12 +581,8 @@ class Tasks(GraphCallbackHandler):
                     yield str(lost_node_error(lost))
                 elif lost := await self._lost_joins(namespace):
                     yield JOINS.format(lost_node_error(lost))
-        for place, answers in self.answers.items():
-            is_inside = place.startswith((f"{attempt.place} ", f"{attempt.place}|"))
-            may_decline = any(answer is not True for answer in answers.values())
-            missed = is_inside and may_decline and (DELIVERED_NOTE, (place,)) not in self._notes
-            if missed and [place] not in await self._thread.notes(DELIVERED_NOTE):  # a duplicate run may have given it
-                yield UNDELIVERED.format(node_of(attempt.task))
+        if any(answer is not True for answer in self.questions.unused(f"{attempt.place} ", f"{attempt.place}|")):
+            yield UNDELIVERED.format(node_of(attempt.task))
 
     async def _lost_joins(self, namespace: str) -> set[str]:
         """Return the nodes behind the joins that never fired, unless all have waited since the same checkpoint.
@@ -611,8 +655,9 @@ def _routes(result: object) -> set[str]:
     items = cast("list[object]", result if isinstance(result, list | tuple) else [result])
     nodes = {each.node for each in items if isinstance(each, Send)}
     for goto in (cast("Any", each).goto for each in items if isinstance(each, Command)):
-        targets = cast("list[str | Send]", goto if isinstance(goto, list | tuple) else [goto])
-        nodes |= {each.node if isinstance(each, Send) else each for each in targets}
+        is_many = isinstance(goto, Collection) and not isinstance(goto, str)  # an iterator is left to LangGraph
+        targets = cast("list[object]", goto if is_many else [goto])
+        nodes |= {each.node if isinstance(each, Send) else each for each in targets if isinstance(each, Send | str)}
     return nodes
 
 

@@ -1,6 +1,6 @@
 """An answer reaches the question that it was given for, and no other."""
 
-import asyncio
+from itertools import count
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -8,10 +8,12 @@ from langchain_core.tools import tool
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, Send, interrupt
 
+from amends.langgraph import GraphRunError
 from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys
 from tests.integration.langgraph_adapter.test_threads import YES
+from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
 
@@ -46,26 +48,60 @@ async def test_refusal_that_a_restarted_node_does_not_ask_for_rolls_back(shop, n
     assert (run.status, "n0 restarted and did not ask again" in str(run.error), shop.log) == ("compensated", True, [])
 
 
-@pytest.mark.parametrize("first", ["tea", "car"])
-async def test_tool_call_does_not_get_the_answer_of_another(shop, first):
-    leader, asked = "tea", asyncio.Event()
+async def test_answers_follow_their_questions_when_the_order_changes(shop):
+    orders = iter([["tea", "car"], ["car", "tea"], ["car", "tea"]])
 
-    @tool
-    async def pay(item: str):
-        """Pay for an approved item."""
-        if item != leader:
-            await asked.wait()
-        asked.set()
-        if interrupt(item):
-            await buy(item)
+    async def basket(state):
+        for item in next(orders):
+            if interrupt(item):
+                await buy(item)
 
-    calls = [{"name": "pay", "args": {"item": item}, "id": item} for item in ("tea", "car")]
-    graph = shop.chain(ToolNode([pay]))
-    (question,) = (await shop.run(graph, {"messages": [AIMessage("", tool_calls=calls)]})).interrupts
-    leader, asked = first, asyncio.Event()
-    run = await shop.run(graph, Command(resume={question.id: True}))
-    assert (question.value, "car" in shop.log) == ("tea", False)
-    assert questions(run) == ["car"] if first == "tea" else "another call's question" in str(run.error)
+    await shop.start(graph := shop.chain(basket))
+    assert (questions(await shop.run(graph, YES)), shop.log) == (["car"], [])
+    assert ((await shop.run(graph, Command(resume=False))).status, shop.log) == ("committed", ["tea"])
+
+
+async def test_changed_question_is_asked_again_but_not_forever(shop):
+    prices = count()
+    graph = shop.chain(lambda _: interrupt(next(prices)), buys("tea"))
+    (outdated,) = (await shop.start(graph)).interrupts
+    await shop.run(graph, None)
+    with pytest.raises(GraphRunError, match="no interrupt waits"):
+        await shop.run(graph, Command(resume={outdated.id: True}))
+    assert [questions(await shop.run(graph, YES)) for _ in range(2)] == [[2], [3]]
+    run = await shop.run(graph, YES)
+    assert (run.status, "another question at each restart" in str(run.error), shop.log) == ("compensated", True, [])
+
+
+@pytest.mark.parametrize("blocking", [False, True])
+async def test_tool_calls_keep_their_own_answers_in_any_order(shop, blocking):
+    order, asked = ["tea", "car", "cup"], []
+
+    def decide(item: str):
+        """Ask for approval."""
+        asked.append(item)
+        return item if interrupt(item) else "declined"
+
+    async def decide_in_order(item: str):
+        """Ask for approval after the earlier calls."""
+        while order.index(item) > len(asked):
+            await pause()
+        return decide(item)
+
+    graph = shop.chain(ToolNode([tool("decide")(decide if blocking else decide_in_order)]))
+    calls = [{"name": "decide", "args": {"item": item}, "id": item} for item in order]
+    run = await shop.run(graph, {"messages": [AIMessage("", tool_calls=calls)]})
+    for _ in range(3):
+        (question,) = run.interrupts
+        order[:2] = ["car", "tea"] if question.value == "cup" else order[:2]
+        while len(asked) < 3:
+            await pause()
+        asked.clear()
+        run = await shop.run(graph, Command(resume={question.id: question.value != "car"}))
+    assert (run.status, [each.content for each in run.values["messages"][1:]]) == (
+        "committed",
+        ["tea", "declined", "cup"],
+    )
 
 
 @pytest.mark.parametrize(("second", "log"), [("tea", ["tea"]), ("car", [])])
@@ -83,7 +119,13 @@ async def test_restarted_tool_call_keeps_its_answer_unless_its_arguments_change(
         await pay.ainvoke({"type": "tool_call", "name": "pay", "args": {"item": item}, "id": str(number)})
 
     await shop.start(graph := shop.chain(agent))
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed" if log else "compensated", log)
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed" if log else "paused", log)
+
+
+async def test_parallel_calls_of_a_subgraph_with_its_own_state_roll_back(shop):
+    builder = StateGraph(State).add_node("sub", shop.chain(asks, checkpointer=True))
+    run = await shop.start(builder.add_conditional_edges(START, lambda _: [Send("sub", {})] * 2).compile(shop.saver))
+    assert (run.status, "checkpointer=True" in str(run.error)) == ("compensated", True)
 
 
 async def test_subgraph_that_a_node_invokes_twice_needs_two_answers(shop):

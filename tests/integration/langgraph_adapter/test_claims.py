@@ -5,6 +5,8 @@ from unittest.mock import patch
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.runnables import RunnableLambda
+from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
@@ -14,6 +16,7 @@ from amends.langgraph._saga import GraphSaga
 from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys
 from tests.integration.langgraph_adapter.test_graphs import RETRY, order
 from tests.integration.langgraph_adapter.test_threads import NO, YES
+from tests.support.client.orders import Item, take
 
 pytestmark = pytest.mark.slow
 
@@ -70,6 +73,8 @@ async def test_answer_that_no_interrupt_would_get_is_refused(shop):
     (question,) = (await shop.start(graph)).interrupts
     with pytest.raises(GraphRunError, match="empty dict"):
         await shop.run(graph, Command(resume={}))
+    with pytest.raises(GraphRunError, match="None is no answer"):
+        await shop.run(graph, Command(resume={question.id: None}))
     await graph.aupdate_state(shop.config, {"notes": ["note"]})
     for answer in (NO, Command(resume={question.id: False})):
         with pytest.raises(GraphRunError, match="no interrupt waits"):
@@ -129,8 +134,7 @@ async def test_node_that_update_state_restarts_must_repeat_its_steps(shop):
 
 
 @pytest.mark.parametrize("one_node", [False, True])
-@pytest.mark.parametrize("resumes", [False, True])
-async def test_concurrent_runs_that_choose_differently_roll_back(shop, one_node, resumes):
+async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_node):
     choices, both = iter(["tea", "cup"]), asyncio.Barrier(2)
 
     async def chooses(state):
@@ -141,10 +145,8 @@ async def test_concurrent_runs_that_choose_differently_roll_back(shop, one_node,
     async def meets(state):
         await both.wait()
 
-    graph = shop.chain(*[asks] * resumes, chooses, *[acts] * (not one_node), meets)
-    if resumes:
-        await shop.start(graph)
-    runs = await asyncio.gather(*(shop.run(graph, YES if resumes else {"notes": []}) for _ in range(2)))
+    graph = shop.chain(chooses, *[acts] * (not one_node), meets)
+    runs = await asyncio.gather(*(shop.start(graph) for _ in range(2)))
     assert ({run.status for run in runs} - {"paused"}, shop.effects) == ({"compensated"}, {})
 
 
@@ -191,7 +193,26 @@ async def test_graph_that_comes_back_to_a_step_name_rolls_back(shop, where, paus
     assert (run.status, "already called step 'seat_1'" in str(run.error), shop.effects) == ("compensated", True, {})
 
 
-async def test_error_handler_may_repeat_its_node(shop):
+@pytest.mark.parametrize("how", ["inline", "gather", "subgraph_after_a_pause", "task_after_a_pause"])
+async def test_node_that_repeats_a_step_name_rolls_back(shop, how):
+    async def twice(state):
+        subgraph = shop.chain(buys("tea"), subgraph=True).ainvoke
+        call = {"inline": buys("tea"), "task_after_a_pause": task(buys("tea"))}.get(how, subgraph)
+        if how == "gather":
+            await asyncio.gather(call({}), call({}))
+            return
+        await call({})
+        if "pause" in how:
+            interrupt("approve?")
+        await call({})
+
+    run = await shop.start(graph := shop.chain(twice))
+    run = await shop.run(graph, YES) if "pause" in how else run
+    assert (run.status, "already called step 'tea'" in str(run.error), shop.effects) == ("compensated", True, {})
+
+
+@pytest.mark.parametrize("how", ["error_handler", "with_retry"])
+async def test_code_that_has_failed_may_repeat_its_step(shop, how):
     errors = [ConnectionError()]
 
     async def flaky(state):
@@ -199,8 +220,20 @@ async def test_error_handler_may_repeat_its_node(shop):
         if errors:
             raise errors.pop()
 
-    run = await shop.start(shop.chain(flaky, node_options={"error_handler": lambda _: Command(goto="n0")}))
+    node = RunnableLambda(flaky).with_retry(wait_exponential_jitter=False) if how == "with_retry" else flaky
+    run = await shop.start(shop.chain(node, node_options={"error_handler": lambda _: Command(goto="n0")}))
     assert (run.status, shop.log, errors) == ("committed", ["tea"], [])
+
+
+async def test_repeated_read_runs_again_unless_its_node_restarts(shop):
+    async def reads_twice(state):
+        for _ in range(2):
+            await current_saga().call("stock", take, Item("stock"), read_only=True)
+        interrupt("approve?")
+
+    await shop.start(graph := shop.chain(reads_twice, reads_twice), required_steps=["stock"])
+    await shop.run(graph, YES)
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["stock"] * 4)
 
 
 async def test_parallel_tool_calls_need_their_own_names(shop):

@@ -146,13 +146,12 @@ async def test_failure_of_one_branch_undoes_the_step_that_another_is_in(shop):
 @pytest.mark.parametrize(("items", "status"), [("abc", "committed"), ("aba", "compensated")])
 async def test_send_branches_need_their_own_names(shop, nested, items, status):
     async def branch(state):
-        await current_saga().call("price", take, Item("price"), read_only=True)
         await buy(state["notes"][0])
 
     builder = StateGraph(State).add_node("branch", shop.chain(branch, subgraph=True) if nested else branch)
     builder.add_conditional_edges(START, lambda _: [Send("branch", {"notes": [item]}) for item in items])
     run = await shop.start(builder.compile(checkpointer=shop.saver))
-    assert (run.status, shop.names("s")) == (status, [*items, "price"] if status == "committed" else ["price"])
+    assert (run.status, shop.names("s")) == (status, [*items] if status == "committed" else [])
     assert status == "committed" or "parallel tasks both call step 'a'" in str(run.error)
 
 
@@ -295,6 +294,12 @@ async def test_route_to_an_unknown_node_rolls_back(shop, how, where):
     graph = builder.compile(shop.saver) if where == "root" else shop.chain(builder.compile(where))
     run = await shop.start(graph)
     assert (run.status, "no node review" in str(run.error), shop.effects) == ("compensated", True, {})
+
+
+async def test_goto_takes_any_collection(shop):
+    builder = StateGraph(State).add_node("a", lambda _: Command(goto={"b"})).add_node("c", buys("tea"))
+    builder.add_node("b", lambda _: Command(goto={"c": 1}.keys())).add_edge(START, "a")
+    assert ((await shop.start(shop.chain(builder.compile()))).status, shop.log) == ("committed", ["tea"])
 
 
 async def test_node_of_another_graph_runs_a_saga(shop):

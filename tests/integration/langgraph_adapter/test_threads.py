@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+import time
 from datetime import timedelta
 
 import pytest
@@ -10,7 +11,8 @@ from langgraph.runtime import RunControl
 from langgraph.types import Command, interrupt
 
 import amends
-from amends.langgraph import GraphRunError, run_graph
+from amends.langgraph import GraphRunError, _turns, run_graph
+from amends.langgraph._thread import Thread
 from tests.integration.langgraph_adapter.nodes import asks, buy, buys
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
@@ -103,6 +105,27 @@ async def test_duplicate_starts_and_resumes_have_one_effect(shop):
     assert {run.status for run in await asyncio.gather(*(shop.start(graph) for _ in range(3)))} == {"paused"}
     statuses = {run.status for run in await asyncio.gather(*(shop.run(graph, YES) for _ in range(3)))}
     assert (statuses - {"paused"}, shop.log) == ({"committed"}, ["tea", "cup", "pot"])
+
+
+async def test_parallel_questions_answered_at_once_commit_with_both_updates(shop):
+    graph = shop.parallel(asks, asks)
+    ids = sorted(each.id for each in (await shop.start(graph)).interrupts)
+    runs = await asyncio.gather(*(shop.run(graph, Command(resume={key: True}, update={"notes": [key]})) for key in ids))
+    assert [sorted(run.values["notes"]) for run in runs if run.status == "committed"] == [ids]
+    assert [len(run.interrupts) for run in runs if run.status == "paused"] == [1]
+
+
+@pytest.mark.parametrize("given", [YES, None], ids=["answer", "breakpoint"])
+async def test_resume_sent_twice_at_once_passes_one_pause(shop, given):
+    graph = shop.chain(asks, asks) if given else shop.chain(buys("tea"), buys("cup"), interrupt_before="*")
+    await shop.start(graph)
+    assert {run.status for run in await asyncio.gather(*(shop.run(graph, given) for _ in range(2)))} == {"paused"}
+
+
+async def test_resume_waits_for_the_lease_of_a_killed_run(shop, paused):
+    expires = time.time() + 0.3
+    await Thread(shop.saver, shop.config, "s").note(_turns.TURN_NOTE, "1", [1, "killed", expires - _turns.LEASE_S])
+    assert ((await shop.run(paused, YES)).status, time.time() > expires) == ("committed", True)
 
 
 async def test_first_of_two_conflicting_answers_wins(shop):
@@ -237,7 +260,7 @@ async def test_mistakes_are_named_and_lose_nothing(shop, paused):
         with pytest.raises(Exception, match=message):
             await mistake()
     assert [saga.saga_id async for saga in shop.client.list()] == ["s"]
-    assert (await shop.run(paused, YES)).status == "committed"
+    assert [(await shop.run(paused, given)).status for given in (None, YES)] == ["paused", "committed"]
 
 
 def test_sdk_imports_without_langgraph():

@@ -81,6 +81,19 @@ async def test_interrupt_swallowed_after_an_answer_rolls_back(shop, by_id):
     assert_rolled_back_before_the_cup(shop, run, "unanswered interrupt")
 
 
+async def test_step_that_is_never_awaited_rolls_back(shop):
+    @tool
+    def pay():
+        """Pay, as if in a thread."""
+        buy("pot").close()  # or Python would warn
+
+    async def invokes(state):
+        pay.invoke({})
+
+    run = await shop.start(shop.chain(buys("tea"), invokes, buys("cup")))
+    assert_rolled_back_before_the_cup(shop, run, "pot was never awaited in n1")
+
+
 async def test_step_beside_a_question_in_one_node_commits(shop):
     async def both(state):
         question, _ = await asyncio.gather(asks(state), buy("tea"), return_exceptions=True)
