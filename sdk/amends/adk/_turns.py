@@ -10,6 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.llm_agent import LlmAgent
+from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
@@ -17,7 +18,7 @@ from amends.adk._history import descendants
 from amends.adk._inputs import value_digest
 from amends.adk._own_steps import open_turns
 from amends.adk._reruns import ADVICE, CODE, MODEL, PROGRESS, fact
-from amends.adk._restarts import custom_children
+from amends.adk._restarts import custom_children, is_custom
 from amends.adk._run import written
 from amends.errors import AmendsError
 
@@ -102,6 +103,19 @@ def _forget_ends(run: Run, agent: BaseAgent) -> None:
         if run.progress.ends[each.name] > 0:
             del run.progress.ends[each.name]
             run.ctx.end_of_agents.pop(each.name, None)
+
+
+def start_turn(run: Run, agent: BaseAgent) -> None:
+    """Clear what an earlier turn has left in a built-in group. ADK does that only under a `LoopAgent`."""
+    if not (run.ctx.is_resumable and run.restarts.custom_callers(agent.name)):
+        return
+    if not (is_custom(agent) or isinstance(agent, LlmAgent) or agent.name in run.ctx.agent_states):
+        for each in descendants(agent.sub_agents):
+            del run.progress.ends[each.name]
+            run.ctx.set_agent_state(each.name)
+    if isinstance(agent.parent_agent, ParallelAgent):  # pyright: ignore[reportDeprecated] - see the import
+        # The parent ends only if each child has this flag, which a custom or a skipped agent never sets.
+        run.ctx.end_of_agents[agent.name] = True
 
 
 def _may_run_again(run: Run, agent: BaseAgent) -> bool:

@@ -46,6 +46,7 @@ from amends.adk._turns import (
     note_response,
     note_results,
     reuse_answers,
+    start_turn,
     texts_in,
 )
 
@@ -264,6 +265,8 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     marker = SKIP if is_skipped else _hold(run, agent, context)
     if marker is not None:
         cancel_turn(run, agent.name)
+    else:
+        start_turn(run, agent)
     detour = run.restarts.enter(agent.name)
     if reason := reason or ("" if run.is_strict else detour):
         await run.fail(reason)
