@@ -150,6 +150,8 @@ def apply_timeouts(draft: Draft) -> None:
     if is_idle(draft):
         message = f"the client sent no request for {_session(draft).idle_timeout_us / 1e6:g} s"
         roll_back(draft, Failure(step=None, reason=IDLE_TIMEOUT, status_code="", message=message, time=draft.at.now))
+    if Timer.EFFECT not in draft.index.timers.lists:
+        return
     overdue = takewhile(lambda effect: not _runs_beyond(draft, effect, draft.at.now), _pending_effects(draft))
     for intent in draft.in_order([effect.key for effect in overdue]):
         if draft.at.now >= give_up_time(draft, intent):
@@ -226,8 +228,8 @@ def is_abandoned(action: Intent) -> bool:
 def _idle_deadline(draft: Draft) -> Instant | None:
     if not guards.abort_applies(draft.saga):
         return None
-    timers = draft.index.timers
-    if guards.client_awaits_call(draft.rows(timers.entries(Timer.DEADLINE), timers.entries(Timer.RETRY))):
+    timers = draft.index.timers.lists
+    if timers and guards.client_awaits_call(draft.rows(timers.get(Timer.DEADLINE, ()), timers.get(Timer.RETRY, ()))):
         return None
     session, uptime = _session(draft), draft.at.ledger_uptime
     since = session.active_time if uptime is None else max(session.active_time, uptime.since)

@@ -51,7 +51,8 @@ def decide_and_bind(
     decision = decide(saga, event)
     if decision.records.steps:
         limits.check_added_steps(decision.saga, decision.records.steps)
-    decision = _bind(saga, decision, event.at, definition, directory, limits)
+    if decision.records.announced:
+        decision = _bind(saga, decision, event.at, definition, directory, limits)
     if decision.changed and decision.saga.state is SagaState.COMMITTED:
         return replace(decision, saga=replace(decision.saga, output=definition.output(decision.saga)))
     return decision
