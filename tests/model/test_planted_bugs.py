@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from amends_coordinator.core import decide, draft, settle
+from amends_coordinator.core import decide, draft, flow, settle
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.effects import CALL_OF, Effect, Finish
@@ -97,6 +97,11 @@ def drop_due_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decide, "_due_time", never)
 
 
+def accept_late_signals(monkeypatch):
+    """Store a signal until a driver has acted on the timeout."""
+    monkeypatch.setattr(flow, "_has_timed_out", lambda *_: False)
+
+
 PLANTED = (
     (guess_the_pivot, replace(ONE_STEP, shape="CP"), "S6"),
     (forget_orphans, ONE_STEP, "S4"),
@@ -105,6 +110,7 @@ PLANTED = (
     (compensate_with_an_empty_id, replace(ONE_STEP, needs_response=True), "S4"),
     (drop_finish_effect, ONE_STEP, "S11"),
     (drop_due_time, ONE_STEP, "L1"),
+    (accept_late_signals, replace(ONE_STEP, shape="W"), "S12"),
 )
 
 

@@ -50,6 +50,10 @@ def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
     before = move.before.intent(step.name, ACTION)
     if before is not None and before.response not in (None, action.response):
         yield f"S11: the signal of {step.name} was replaced"
+    if before is not None and before.state is IntentState.WAITING and before.response != action.response:
+        timeout_fails_step = step.best_effort or not move.before.point_of_no_return_passed
+        if timeout_fails_step and before.next_attempt_time <= move.cause.at.now:
+            yield f"S12: {step.name} accepted a signal after its timeout"
     if action.state is IntentState.SUCCEEDED:
         if action.response != b"yes" or not move.saga.steps_done.issuperset(step.after):
             yield f"S3: {step.name} succeeded without an approving signal, or before its dependencies"

@@ -28,7 +28,7 @@ from amends_coordinator.core.model.events import (
 )
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import SignalPlan
-from amends_coordinator.core.model.states import Resolution, SagaState
+from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
 from tests.model.explore.canonical import NODE
 from tests.model.explore.shapes import FAR_US, GRACE_US, TICK_US
 
@@ -106,10 +106,17 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
                 )
         if scenario.resolves:
             yield RunNow(at=NOW)
-    for step in (each for each in saga.plan.steps if isinstance(each.form, SignalPlan)):
-        yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no"))
+    yield from _signals(saga, scenario)
     if scenario.terminate:
         yield Terminate(at=NOW, reason="")
+
+
+def _signals(saga, scenario):
+    for step in (each for each in saga.plan.steps if isinstance(each.form, SignalPlan)):
+        yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no"))
+        wait = saga.intent(step.name, ACTION)
+        if scenario.timeouts and wait is not None and wait.next_attempt_time is not None:
+            yield Signal(at=moment(max(0, wait.next_attempt_time)), step=step.name, payload=b"yes")
 
 
 def with_failed_bindings(decision: Decision, event: Event, scenario: Scenario) -> Iterator[Decision]:
