@@ -183,17 +183,18 @@ class Looping(Custom):
             if item in world.database:
                 current_saga().keep(*[child.name] * (world.case.resume == "rerun"))
                 continue
-            world.items[child.name] = item[-1]
+            models = child.sub_agents if not isinstance(child, LlmAgent) else [child]
+            world.items |= {each.name: item[-1] for each in models}
             if way == 0:
                 yield self.event(ctx).model_copy(update={"content": types.ModelContent(item)})
             elif way == 1:
                 yield self.event(ctx, state_delta={self.name: item})
             elif way == 2:
                 ctx.session.state[self.name] = item
-            elif way > 4:
-                child.before_model_callback = [child.model.see, partial(add_item, item)]
-            else:
-                child.instruction = item if way == 3 else lambda context, item=item: item
+            for each in models:
+                if way > 4:
+                    each.before_model_callback = [each.model.see, partial(add_item, item)]
+                each.instruction = {3: item, 4: lambda context, item=item: item}.get(way, "")
             is_paused = False
             async for event in child.run_async(ctx):
                 yield event

@@ -1,13 +1,15 @@
 """Each item of a custom agent's loop has its effects once, or the outcome says that it did not."""
 
 import pytest
-from google.adk.agents import BaseAgent, LoopAgent, ParallelAgent, SequentialAgent
+from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.events import Event, EventActions
+from google.adk.tools import FunctionTool
 
-from amends.adk import saga_stage
-from tests.agents.chat import Job, effects, hooks, rehearsed, work
-from tests.agents.test_reruns import may_crash
-from tests.agents.test_restarts import Coded
+from amends.adk import saga_stage, saga_tool
+from tests.agents.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.agents.test_loops import Worker
+from tests.agents.test_reruns import Reader, is_refused, may_crash
+from tests.agents.test_restarts import FORMS, Coded, buy
 from tests.agents.test_stages import COMMITTED
 
 pytestmark = pytest.mark.slow
@@ -61,3 +63,129 @@ async def test_each_agent_of_a_group_runs_for_each_item(chat, kind, crash, resum
     child = group(name="group", sub_agents=stages, **{"max_iterations": 1} if kind == "loop" else {})
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume), crash)
     assert (outcome, sorted(effects)) == (COMMITTED, ["ax", "ay", "bx", "by", "cx", "cy"])
+
+
+def stage(current, **options):
+    return saga_stage(work, request=lambda state: Job(state.get("item") or current[-1]), **options)
+
+
+def worker(current, way):
+    """Return an agent that gets its item from a variable."""
+    if way == "stage":
+        return stage(current)
+
+    def instruct(callback_context, llm_request):
+        llm_request.append_instructions([f"Buy {current[-1]}."])
+
+    function = {"instruction": lambda context: f"Buy {current[-1]}."}
+    options = function if way == "function" else {"before_model_callback": instruct}
+    return LlmAgent(name="worker", model=Reader(), tools=[saga_tool(work)], **options)
+
+
+def is_rolled_back(outcome):
+    undone = sorted(each.removeprefix("undo ") for each in effects if each.startswith("undo "))
+    is_clean = undone == sorted(each for each in effects if not each.startswith("undo "))
+    return outcome[0] == "compensated" and is_clean and "yield an agent_state" in outcome[1]
+
+
+@pytest.mark.parametrize("gives", ["item", ""])
+@pytest.mark.parametrize("midway", [True, False])
+@pytest.mark.parametrize(("crash", "resume"), [("b", True), ("b", "rerun"), ("", True)])
+@rehearsed
+async def test_loop_after_the_commit_sends_each_message_once(chat, gives, midway, crash, resume):
+    current = []
+    mailer = looping(stage(current, require_confirmation=not crash), current, gives=gives, midway=midway)
+    root = chat.sequence(agent("only"), after_commit=[mailer], resume=resume)
+    assert (await finish(chat, root, crash), effects) == (COMMITTED, [*"abc"])
+    assert (chat.state.get("saga_after_error"), len(chat.questions)) == (None, 0 if crash else 3)
+
+
+@rehearsed
+async def test_message_that_may_differ_only_by_a_time_is_not_sent_again(chat):
+    current = []
+    mailer = looping(stage(current), current, gives="", orders=[["at 10:00"], ["at 10:01"]])
+    outcome = await finish(chat, chat.sequence(agent("only"), after_commit=[mailer]), "at 10:00")
+    assert (outcome, effects) == (COMMITTED, ["at 10:00"])
+    assert "only digits differ" in chat.state["saga_after_error"]
+
+
+def filling(value):
+    """Return an agent whose model writes equal arguments in each turn, and whose callback replaces them."""
+    model = Worker(calls=[], current=["the item"])
+
+    def fill(tool, args, tool_context):
+        args["name"] = value(tool_context.state)
+
+    return LlmAgent(name="worker", model=model, tools=[saga_tool(work)], before_tool_callback=fill)
+
+
+@pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])
+@rehearsed
+async def test_argument_that_a_callback_sets_makes_a_new_step_in_another_turn(chat, resumable, crash):
+    root = chat.sequence(looping(filling(lambda state: state["item"]), [], midway=True))
+    assert (await finish(chat, root, crash, resumable), effects) == (COMMITTED, [*"abc"])
+
+
+@pytest.mark.parametrize("is_generated", [False, True])
+@rehearsed
+async def test_retry_does_not_take_a_generated_argument_for_a_new_item(chat, is_generated):
+    hooks["crash a"] = chat.kill
+    await chat.start(
+        chat.sequence(looping(filling(lambda state: str(len(effects)) if is_generated else state["item"]), []))
+    )
+    status, reason = await chat.send("go", invocation_id=chat.events[0].invocation_id)
+    assert (status, effects) == (("compensated", ["0", "undo 0"]) if is_generated else ("committed", [*"abc"]))
+    assert ("only a callback's values differ" in reason) == is_generated
+
+
+@pytest.mark.parametrize("way", ["function", "callback", "stage"])
+@rehearsed
+async def test_position_does_not_identify_an_item(chat, way):
+    current = []
+    root = chat.sequence(looping(worker(current, way), current, gives="position", midway=True, orders=["abcd"]))
+    outcome = await finish(chat, root, "b")
+    assert is_rolled_back(outcome) if way == "stage" else (outcome, effects) == (COMMITTED, [*"abcd"])
+
+
+@pytest.mark.parametrize("way", ["function", "callback", "stage"])
+@rehearsed
+async def test_items_in_another_order_are_not_skipped(chat, way):
+    current = []
+    root = chat.sequence(looping(worker(current, way), current, gives="", orders=["abc", "cab"]), resume="rerun")
+    outcome = await finish(chat, root, "a")
+    assert (outcome, effects) == (COMMITTED, [*"acb"]) if way == "function" else is_rolled_back(outcome)
+
+
+@pytest.mark.parametrize(("changing", "resume"), [("10:0{}", "rerun"), ("10:0{}", True), ("{} left", True)])
+@rehearsed
+async def test_instruction_that_changes_by_itself_does_not_buy_twice(chat, changing, resume):
+    def instruction(context):
+        return f"Buy {context.state['item']}. {changing.format(len(effects))}"
+
+    child = LlmAgent(name="worker", model=Reader(), instruction=instruction, tools=[saga_tool(work, repeatable=True)])
+    outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume), "b")
+    assert is_refused(outcome) if resume is True else (outcome, effects) == (COMMITTED, [*"abc"])
+
+
+@pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])
+@pytest.mark.parametrize("midway", [True, False])
+@rehearsed
+async def test_stage_whose_events_are_dropped_does_not_replay_another_item(chat, resumable, crash, midway):
+    current = []
+    buyer = looping(stage(current), current, gives="", midway=midway, forwards=lambda event: event.content)
+    outcome = await finish(chat, chat.sequence(buyer), crash, resumable)
+    assert is_rolled_back(outcome) if crash and midway else (outcome, effects) == (COMMITTED, [*"abc"])
+
+
+@pytest.mark.parametrize("resume", FORMS)
+@rehearsed
+async def test_confirmed_tool_that_reads_a_variable_does_not_ask_forever(chat, resume):
+    current = []
+
+    async def buy_current():
+        await buy(current[-1])
+
+    tool = FunctionTool(buy_current, require_confirmation=True)
+    child = LlmAgent(name="worker", model=Reader(first="buy_current"), tools=[tool])
+    outcome = await finish(chat, chat.sequence(looping(child, current, gives=""), resume=resume))
+    assert is_refused(outcome) if resume is True else (outcome, effects) == (COMMITTED, [*"abc"])

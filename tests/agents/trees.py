@@ -12,7 +12,7 @@ CONTAINERS = ("sequential", "parallel", "loop", "sequence", "custom", "holding")
 RESTARTING = ("choosing", "routing", "continuing")
 """Custom agents that act before they run their children. `apps.py` describes them."""
 LOOPING = ("repeating", "resuming")
-"""Custom agents that run one child for each of two items, from the top or from where they stopped."""
+"""Custom agents that run one model or group for each of two items, from the top or from where they stopped."""
 DELEGATES = ("agent_tool", "single_turn", "task")
 PLACES = ("root", "root", "sequential", "parallel", "loop", "workflow", "workflow", "transfer")
 
@@ -80,7 +80,9 @@ class Generator:
         if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
             node.iterations, node.exits = 2, not looped and self.random.random() < 0.5
         if kind in LOOPING:
-            node.iterations, node.children = 2, [self.model(depth - 1, True, delegated, transfers=False)]
+            group = self.random.choice(["", "", "", "sequential", "parallel", "loop"])
+            models = [self.model(depth - 1, True, delegated, transfers=False) for _ in range(1 + bool(group))]
+            node.iterations, node.children = 2, [Node(group, self.name(group), models)] if group else models
         if kind in (*CONTAINERS, *RESTARTING):
             looped |= kind == "loop"
             node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]

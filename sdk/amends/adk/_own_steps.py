@@ -111,6 +111,8 @@ def step_requested(run: Run, name: str) -> None:
     # A stage's request may differ only by a time, so its parent must declare that it continues midway.
     is_refused = call_of(name).startswith("s") and run.restarts.kept.isdisjoint(turns)
     reason = reruns.judge(turns, name, is_refused=is_refused) if is_new else ""
+    if not call_of(name) and (delegate := DELEGATE.get()) and delegate.is_confirmed:
+        reason = reason or reruns.check_approved(turns, name)
     if is_new and not reason and not run.is_strict:
         for each in filter(reruns.is_judged, reruns.around(turns)):
             warn(run, f"adds step {name} in a new turn of {each.agent}, and keeps the steps of its finished turns")
@@ -190,7 +192,8 @@ async def judge_skipped(run: Run, event: Event | None) -> None:
     elif skipped and (agent := run.restarts.reruns.chose_again):
         reason = f"{agent} started again and answered differently. The run skipped {', '.join(skipped)}: {ADVICE}"
     if event and not reason:
-        reason = run.restarts.reruns.check_progress(event.author, changes_in(event).items())
+        reruns = run.restarts.reruns
+        reason = reruns.check_progress(event.author, changes_in(event).items()) or reruns.reordered
     if reason:
         await run.fail(reason)
     elif skipped:
@@ -231,10 +234,10 @@ def _record_inputs(run: Run, event: Event) -> None:
         inputs.observe(event)
     if begun := {name: inputs.unrecorded.pop(name) for name in path if name in inputs.unrecorded}:
         event.custom_metadata = {**(event.custom_metadata or {}), INPUTS: begun}
+    if event.actions.end_of_agent:
+        run.progress.states.pop(event.author, None)
     if not run.is_decided:
         reruns = run.restarts.reruns
-        if event.actions.end_of_agent:
-            run.progress.states.pop(event.author, None)
         reruns.record(event, custom_children(tuple(path.items())))
         for name, each in run.restarts.paths.items() if event.actions.agent_state is not None else ():
             if event.author in dict(each[:-1]):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from amends.adk._history import CHOSE_AGAIN, FACTS, REPEATED, text_of
-from amends.adk._steps import digest
+from amends.adk._steps import call_of, digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -26,6 +26,10 @@ _JUDGED, _REUSED = "judged", "reused"
 ADVICE = (
     'if the code starts from the top, use SagaSequence(resume="rerun"); '
     "if it continues midway, yield an agent_state after each turn"
+)
+SAME_ITEMS = (
+    "start from the top with the same requests in the same order, "
+    "or yield an agent_state after each turn and continue from it"
 )
 
 
@@ -50,6 +54,7 @@ class Reruns:
         left: How many more turns of an agent may repeat a finished one.
         progress: The state changes of an earlier run that are the only sign that an agent's turn is new.
         chose_again: An agent whose model has given another answer to the same input, which its parent may act on.
+        reordered: The reason to roll back if a new turn has only done the work of a turn that was skipped unchecked.
         plain_calls: The ids of the tool calls whose results come from code and not from a step's effect or a model.
     """
 
@@ -58,6 +63,7 @@ class Reruns:
         self.left: Counter[str] = Counter()
         self.progress: dict[str, list[str]] = {}
         self.chose_again = ""
+        self.reordered = ""
         self.plain_calls: set[str | None] = set()
         self._finished: defaultdict[str, dict[str, None]] = defaultdict(dict)
         self._current: defaultdict[str, list[str]] = defaultdict(list)
@@ -68,6 +74,10 @@ class Reruns:
         """The texts of each agent in earlier runs."""
         self._trusted: dict[str, str] = {}
         """The entries of `progress` that have let a turn add a step, with its agent."""
+        self._unchecked: dict[str, set[str]] = {}
+        """The work of the finished turns of each agent that has skipped one unchecked."""
+        self._doubted: dict[str, Rerun] = {}
+        """By agent, with the work of its finished turns. No new step may repeat that work."""
         self._is_choice_recorded = False
         self._continuing: set[str] = set()
         """The custom agents that have begun a new turn in place of a finished one."""
@@ -92,6 +102,8 @@ class Reruns:
         """Drop an agent's turns, because an agent above it has recorded its position."""
         for each in (self._finished, self._current, self._unrecorded, self._answers, self.active, self.left):
             each.pop(agent, None)
+        self._unchecked.pop(agent, None)
+        self._doubted.pop(agent, None)
 
     def add(self, agents: Iterable[str], *facts: str) -> None:
         for name in agents:
@@ -116,6 +128,8 @@ class Reruns:
         if metadata:
             event.custom_metadata = {**(event.custom_metadata or {}), **metadata}
         if event.actions.end_of_agent:
+            if (work := _work(self._current[name])) and work <= self._unchecked.get(name, set()):
+                self.reordered = f"{name} repeats the work of a turn that was skipped as finished: {SAME_ITEMS}"
             self._end(event)
 
     def _end(self, event: Event) -> None:
@@ -186,6 +200,19 @@ class Reruns:
             self.note_reuse(rerun)
         return ""
 
+    def check_approved(self, agents: Iterable[str], step: str) -> str:
+        """Return a reason if an approved tool of an unfinished turn repeats a finished one. It would ask forever."""
+        reruns = (each for each in self.around(agents) if step in each.reusable and not self.is_judged(each))
+        return next((_reason(each, f"uses an approval to repeat step {step}") for each in reruns), "")
+
+    def skip_unchecked(self, agent: str) -> None:
+        """Note that a turn is skipped although code could have given it another item."""
+        self._unchecked.setdefault(agent, _work(self._finished[agent]))
+
+    def doubt(self, agent: str, parent: str) -> None:
+        """Note that a turn runs with a finished turn's texts and state. Its prompt may differ only by itself."""
+        self._doubted.setdefault(agent, Rerun(agent, parent, sorted(_work(self._finished[agent]))))
+
     def note_reuse(self, rerun: Rerun) -> None:
         self._reusing.add(rerun.parent)
         self.add([rerun.agent], _REUSED)
@@ -201,10 +228,18 @@ class Reruns:
             if is_refused or not self._is_new(rerun) or rerun.parent in self._reusing:
                 return _reason(rerun, f"requests the new step {step}")
         for name in agents:
+            if (doubted := self._doubted.get(name)) and not _work([STEP_NAME + step]).isdisjoint(doubted.reusable):
+                return _reason(doubted, f"repeats an earlier request as step {step}")
             if name in self.progress and self._first_change(name) != CODE:
                 self._trusted |= dict.fromkeys(self.progress[name], name)
                 self.add([name], *self.progress[name])
         return ""
+
+
+def _work(facts: Iterable[str]) -> set[str]:
+    """Return the steps among these facts, without the part of each name that identifies the call."""
+    steps = (each for each in facts if each.startswith(STEP_NAME))
+    return {each[:-15] if call_of(each) else each for each in steps}
 
 
 def _reason(rerun: Rerun, problem: str) -> str:

@@ -102,13 +102,22 @@ class Restarts:
         """The built-in agents that ADK has not ended, and that this run has not reached."""
         self._turns: dict[str, dict[int, Digests]] = {}
         """The input of each recorded turn, by agent and number."""
+        self._staged: dict[str, dict[int, list[Event]]] = {}
+        """The events of the stages in each recorded turn, by agent and number."""
         self._entries: Counter[str] = Counter()
         self._requested: list[tuple[_Choice, str]] = []
 
-    def load(self, sequence: BaseAgent, events: Sequence[Event], steps: list[str], effects: list[str]) -> None:
+    def load(
+        self,
+        sequence: BaseAgent,
+        events: Sequence[Event],
+        steps: list[str],
+        effects: list[str],
+        agents: list[BaseAgent],
+    ) -> None:
         """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
         self._steps, outer = steps, len(path_of(sequence)) - 1
-        self.paths = {each.name: path_of(each)[outer:] for each in descendants([sequence])}
+        self.paths = {each.name: path_of(each)[outer:] for each in (sequence, *descendants(agents))}
         for position, event in enumerate(events):
             metadata = event.custom_metadata or {}
             self._dropped |= metadata.get(DROPPED, {})
@@ -144,6 +153,8 @@ class Restarts:
         author, actions = event.author, event.actions
         for name, digests in (event.custom_metadata or {}).get(INPUTS, {}).items():
             self._turns.setdefault(name, {}).setdefault(self._ends[name], digests)
+        for name in custom_children(path) if STEP in (event.custom_metadata or {}) else ():
+            self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
         self.reruns.load(event)
         if dict(path).get(author):
             self.inputs.load(event)
@@ -156,6 +167,7 @@ class Restarts:
             self._unfinished.pop(author, None)
         if REPEATED in (event.custom_metadata or {}):
             self._turns.get(author, {}).pop(self._ends[author], None)
+            self._staged.get(author, {}).pop(self._ends[author], None)
         else:
             self._ends[author] += bool(actions.end_of_agent)
         if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
@@ -165,6 +177,7 @@ class Restarts:
                 del self._ends[name]
                 self._unfinished.pop(name, None)
                 self._turns.pop(name, None)
+                self._staged.pop(name, None)
                 self.reruns.forget(name)
             for each in self._earlier.values():
                 each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
@@ -211,6 +224,14 @@ class Restarts:
         entries = self._entries[agent]
         turns = {number - entries: each for number, each in self._turns.get(agent, {}).items()}
         return turns, self._ends[agent] - entries
+
+    def stages_in(self, agent: str, number: int) -> list[Event]:
+        """Return the events of the stages in a recorded turn, numbered as in `turns_of`."""
+        return self._staged.get(agent, {}).get(number + self._entries[agent], [])
+
+    def take_turn(self, agent: str, number: int) -> None:
+        """Remove a recorded turn, so that no later one matches it."""
+        del self._turns[agent][number + self._entries[agent]]
 
     def pass_turns(self, agent: str, count: int) -> None:
         """Leave finished turns unclaimed."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from amends._client.effect import describe
-from amends.adk._history import STATE_KEYS
+from amends.adk._history import STATE_KEYS, text_of
 from amends.adk._restarts import Restarts
 from amends.adk._resume import Progress
 from amends.adk._steps import call_digest
@@ -70,6 +70,8 @@ class Delegate:
     """The digest of the outermost call. A crash loses the other session, and with it the identity of inner calls."""
     actions: EventActions
     """The actions of that call's response."""
+    is_confirmed: bool
+    """Whether the user has approved the call."""
     events: list[Event] = field(default_factory=list["Event"])
 
 
@@ -112,8 +114,8 @@ class Run:
     """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet."""
     asked: dict[str, str] = field(default_factory=dict[str, str])
     """The stage behind each question of this run, by the question's id. A custom agent can drop the event."""
-    staged: set[str] = field(default_factory=set[str])
-    """The stages that have called their step in this run."""
+    staged: dict[str, dict[str, str | None]] = field(default_factory=dict[str, dict[str, str | None]])
+    """The steps that each stage has called in this run, with their branches."""
     sensitive_error: Exception | None = None
     """An exception whose text may quote a sensitive field."""
 
@@ -231,6 +233,21 @@ def written(arguments: dict[str, Any], context: Context) -> dict[str, Any]:
     event = call_event(context)
     calls = [each for each in event.get_function_calls() if each.id == context.function_call_id] if event else []
     return calls[0].args or {} if len(calls) == 1 else arguments
+
+
+def calls_in_turn(context: Context) -> frozenset[str]:
+    """Return the digests of the calls that a running tool's agent has made since it last answered or ended."""
+    calls = {identify(context)}
+    for event in reversed(context.session.events):
+        if (event.invocation_id, event.author, event.branch) == (
+            context.invocation_id,
+            context.agent_name,
+            context.branch,
+        ):
+            if event.actions.end_of_agent or (text_of(event) and not event.get_function_calls()):
+                break
+            calls |= {call_digest(event.id, each.id) for each in event.get_function_calls()}
+    return frozenset(calls)
 
 
 def identify(context: Context) -> str:

@@ -334,7 +334,7 @@ class SagaSequence(BaseAgent):
             await run.fail("the session was rewound" if record else "the session has lost the events of this saga")
             return
         earlier = run.history.events() if run.ctx.is_resumable else run.history.invocation()
-        run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed())
+        run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed(), run.agents)
         hide_records(run)
         _keep_finished(run)
         run.known = place.known
@@ -480,7 +480,9 @@ def _after(ctx: InvocationContext, run: Run, agents: list[BaseAgent], decision: 
         # ADK silences every agent on a branch where a pause has left calls without a response.
         ctx = ctx.model_copy(update={"branch": ".".join(filter(None, [ctx.branch, decision.author]))})
     history = replace(run.whole, first=decision)
-    return Run(ctx, agents, run.client, run.steps, history, run.whole, run.cannot_pause, run.live)
+    after = Run(ctx, agents, run.client, run.steps, history, run.whole, run.cannot_pause, run.live)
+    after.restarts.load(after.sequence, history.events(), [], [], agents)
+    return after
 
 
 def _open_tasks(run: Run) -> list[str]:

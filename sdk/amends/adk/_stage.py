@@ -20,17 +20,17 @@ from amends._client.step_requests import DeferOptions
 from amends._definition.payloads import from_message
 from amends.adk._agents import new_event
 from amends.adk._arguments import InvalidInputError
-from amends.adk._history import CONFIRMATION, STEP
+from amends.adk._history import CONFIRMATION, READ, STEP
 from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._own_steps import open_turns
-from amends.adk._reruns import CODE, fact
+from amends.adk._reruns import CODE, SAME_ITEMS, fact
 from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
 from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
 from amends.adk._turns import cancel_turn, reuse_step
 from amends.adk._values import canonical
-from amends.errors import DefinitionError, DriverReplacedError, SagaNotRunningError
+from amends.errors import AmendsError, DefinitionError, DriverReplacedError, SagaNotRunningError
 from amends.v1.saga_pb2 import Saga
 
 if TYPE_CHECKING:
@@ -105,6 +105,7 @@ class SagaStage(BaseAgent):
             request = self._request(run, ctx)
             if await self._is_repeat(run, ctx, request):
                 return
+            self._check_replay(run, ctx, request)
             ready = self._confirmed(run, ctx, request)
             event = ready if isinstance(ready, Event) else await self._call(run, ctx, ready)
         except (InvalidInputError, StaleInputError) as error:
@@ -116,6 +117,27 @@ class SagaStage(BaseAgent):
         yield event
 
     _run_live_impl = _run_async_impl
+
+    async def differences(self, run: Run, ctx: InvocationContext, earlier: Event) -> list[tuple[object, object]]:
+        """Compare the request with that of a finished run of this stage, unless it now reads other state."""
+        metadata = earlier.custom_metadata or {}
+        if self.request is None:
+            return []
+        if run.is_decided:
+            await _load_follow_up(run, metadata[STEP])
+        with suppress(Exception):  # It may need what an earlier agent of its turn has written.
+            request = self._request(run, ctx)
+            if _read(request) == metadata.get(READ):
+                return run.steps.differences(request, metadata[STEP], lambda: self._request(run, ctx).build())
+        return []
+
+    def _check_replay(self, run: Run, ctx: InvocationContext, request: Request) -> None:
+        """Refuse to send a recorded request in place of another item's."""
+        if run.is_decided or request.delegated or not run.restarts.custom_callers(self.name):
+            return
+        step = run.steps.step_of(request)
+        if step and run.steps.differences(request, step, lambda: self._request(run, ctx).build()):
+            raise AmendsError(f"stage {self.name} started again with another request than step {step}: {SAME_ITEMS}")
 
     async def _is_repeat(self, run: Run, ctx: InvocationContext, request: Request) -> bool:
         """Return whether a rerun repeats a finished turn's request. The stage then has no event, like a skipped one."""
@@ -141,7 +163,7 @@ class SagaStage(BaseAgent):
 
         Every answer here is an approval: `run_agents` fails on a decline before any agent runs.
         """
-        if not self.require_confirmation or (not run.is_decided and run.steps.has_step(request)):
+        if not self.require_confirmation or (not run.is_decided and run.steps.step_of(request)):
             return request
         first = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
         answered = {each.call.id: each for each in run.history.calls() if each.answer}
@@ -163,18 +185,24 @@ class SagaStage(BaseAgent):
     async def _call(self, run: Run, ctx: InvocationContext, request: Request) -> Event:
         result = await (self._follow_up(run, request) if run.is_decided else run.steps.run(request))
         assert result is not None
-        run.staged.add(self.name)
+        run.staged.setdefault(self.name, {})[result.step] = ctx.branch
         if ctx.is_resumable:
             ctx.set_agent_state(self.name, end_of_agent=True)
         state = output_delta(self.output_key, result, ctx.session.state) if self.output_key else {}
         actions = EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None)
-        return new_event(ctx, actions, custom_metadata={STEP: result.step})
+        read = {READ: _read(request)} if run.restarts.custom_callers(self.name) else {}
+        return new_event(ctx, actions, custom_metadata={STEP: result.step, **read})
 
     def _request(self, run: Run, ctx: InvocationContext) -> Request:
         state, delegate = FreshState(run, ctx, self), run.delegate_of(ctx.session)
         given = state.validated(self._input(run, state), self.action.method.request)
         events = [*run.history.events(), *run.delegated]
-        earlier = sum(is_run_of(self, each) and each.branch == ctx.branch for each in events)
+        steps = [
+            (each.custom_metadata or {})[STEP] for each in events if is_run_of(self, each) and each.branch == ctx.branch
+        ]
+        # A custom agent may not have yielded the event of an earlier run.
+        unlisted = {step for step, branch in run.staged.get(self.name, {}).items() if branch == ctx.branch} - set(steps)
+        earlier = len(steps) + len(unlisted)
         call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier)
 
         @cache
@@ -217,6 +245,10 @@ class SagaStage(BaseAgent):
                     )
 
 
+def _read(request: Request) -> str:
+    return digest(canonical(request.written))[:8]
+
+
 def _open_follow_up(run: Run, saga_id: str) -> OpenSaga:
     """Use the sequence's saga name, so that one grant in a token covers both sagas."""
     name, labels = slug(run.sequence.name), {**labels_of(run.ctx), "adk.follows": run.steps.saga.saga_id}
@@ -227,7 +259,12 @@ async def _load_follow_ups(run: Run) -> None:
     """Fetch the responses with sensitive fields that stages stored after the outcome and before a resume."""
     changes = (each.actions.state_delta for each in run.history.events() if run.is_decided)
     sources = {value for each in changes for key, value in each.items() if key.endswith(SOURCE) and value}
-    for saga_id in sources - run.steps.follow_ups.keys():
+    for saga_id in sources:
+        await _load_follow_up(run, saga_id)
+
+
+async def _load_follow_up(run: Run, saga_id: str) -> None:
+    if saga_id not in run.steps.follow_ups:
         async with _open_follow_up(run, saga_id) as saga:
             run.steps.follow_ups[saga_id] = (await read_saga(saga)).intents[0]
             saga.detach()

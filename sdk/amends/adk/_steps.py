@@ -113,6 +113,10 @@ class Request:
     """Validates the input. It is not called again for a call that has a step."""
     repeatable: bool
     delegated: bool = False
+    final: object = None
+    """A tool's arguments after the callbacks."""
+    turn: frozenset[str] = frozenset()
+    """The digests of the calls in the same turn of the agent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +129,8 @@ class Result:
 
 
 def _value(request: Request, message: Message) -> str:
-    return _short(request.agent, request.action.name, request.action.arguments.key(message, request.written))
+    key = request.action.arguments.key(message, request.written if request.final is None else request.final)
+    return _short(request.agent, request.action.name, key)
 
 
 class Steps:
@@ -168,7 +173,8 @@ class Steps:
         for name in self._requests:
             if name.startswith(prefix) and name.endswith(ending):
                 return Result(name, await self._send(request, name))
-        if not request.repeatable and (result := await self._repeat(request, lambda name: name[-15:-7] == first)):
+        is_as_written = not request.repeatable and request.final == request.written
+        if is_as_written and (result := await self._repeat(request, lambda name: name[-15:-7] == first)):
             return result
         message = request.build()
         value = _value(request, message)
@@ -176,8 +182,13 @@ class Steps:
         def is_equal(name: str) -> bool:
             return name[-23:-15] == value if call_of(name) else self._is_released(request, name, message)
 
-        if not request.repeatable and (result := await self._repeat(request, is_equal)):
-            return result
+        def is_repeat(name: str) -> bool:
+            """A callback's values make equal arguments mean other work only in another turn."""
+            return name[-15:-7] == first and call_of(name) in request.turn
+
+        for matches in () if request.repeatable else (is_equal, is_repeat):
+            if result := await self._repeat(request, matches):
+                return result
         if not is_approved:
             return None
         self._requests[name := prefix + value + ending] = pack(message, "request")
@@ -192,14 +203,27 @@ class Steps:
         value = _value(request, request.build()) if names else ""
         return next((name for name in names if name[-23:-15] == value and name in self._requests), "")
 
+    def changed_by_callback(self, request: Request) -> str:
+        """Return an earlier run's step from which only a callback's values set a request apart, or "".
+
+        Once this run has repeated such a step, those values are known not to be generated.
+        """
+        first = self._written(request)
+        names = [name for name in self.inherited if call_of(name) and name[-15:-7] == first]
+        names = [name for name in names if name not in self._rejected]
+        if request.final == request.written or self.find_equal(request, names):
+            return ""
+        is_settled = any(name in self._responses or call_of(name) in request.turn for name in names)
+        return "" if is_settled else next(iter(names), "")
+
     def succeeded(self) -> list[str]:
         """Return the names of the steps that have a response, oldest first."""
         inherited = {name for name, each in self.inherited.items() if each.state in _DONE}
         return [name for name in self._requests if name in self._responses or name in inherited]
 
-    def has_step(self, request: Request) -> bool:
-        """Return whether an earlier run has added the step of this call."""
-        return any(name.endswith(self._written(request) + request.call) for name in self._requests)
+    def step_of(self, request: Request) -> str:
+        """Return the step that an earlier run has added for this call, or ""."""
+        return next((name for name in self._requests if name.endswith(self._written(request) + request.call)), "")
 
     def responses(self) -> dict[str, object]:
         """Return the responses whose type this process knows, by `Result.step`."""
@@ -245,16 +269,18 @@ class Steps:
         return key(unmarked, request.written) == key(self._recorded(request, name), request.written)
 
     def _recorded(self, request: Request, name: str) -> Message:
-        message = request.action.arguments.message.FromString(self._requests[name].value)
-        attach(message, table_in_any(self._requests[name]))
+        packed = self.follow_ups[name].request if name in self.follow_ups else self._requests[name]
+        message = request.action.arguments.message.FromString(packed.value)
+        attach(message, table_in_any(packed))
         return message
 
-    def differs(self, request: Request, name: str, again: Callable[[], Message]) -> bool:
-        """Return whether a request sets a field to another value than a step had. `again` exposes generated values."""
+    def differences(self, request: Request, name: str, again: Callable[[], Message]) -> list[tuple[object, object]]:
+        """Return the old and new value of each field in which a step differs. `again` exposes generated values."""
         old, new = self._recorded(request, name), request.build()
         changed = [each.name for each in new.DESCRIPTOR.fields if getattr(old, each.name) != getattr(new, each.name)]
         second = again() if changed else new
-        return any(getattr(new, each) == getattr(second, each) for each in changed)
+        values = ((getattr(old, each), getattr(new, each), getattr(second, each)) for each in changed)
+        return [(before, value) for before, value, repeated in values if value == repeated]
 
     async def reuse(self, request: Request, name: str) -> Result:
         return Result(name, await self._send(request, name), repeated=True)

@@ -13,11 +13,11 @@ from amends.adk._arguments import InvalidInputError
 from amends.adk._copies import check_request, hidden_in
 from amends.adk._history import tool_calls
 from amends.adk._outputs import output_delta
-from amends.adk._run import current_run, identify, written
+from amends.adk._run import calls_in_turn, current_run, identify, written
 from amends.adk._steps import Action, Request, slug
 from amends.adk._turns import reuse_step
 from amends.adk._values import to_json
-from amends.errors import StepRejected
+from amends.errors import AmendsError, StepRejected
 from amends.results import SagaFailure
 
 if TYPE_CHECKING:
@@ -111,11 +111,14 @@ class SagaTool(BaseTool):
             cache(lambda: self._build(args, tool_context)),
             repeatable=self._repeatable,
             delegated=run.delegate_of(tool_context.session) is not None,
+            final=args,
+            turn=calls_in_turn(tool_context),
         )
         try:
             _ = run.saga
             if confirmation and not confirmation.confirmed:
                 raise declined(self.name)
+            _check_retry(request)
             is_approved = bool(confirmation) or not self._require_confirmation
             result = await reuse_step(run, request) or await run.steps.run(request, is_approved=is_approved)
         except InvalidInputError as error:
@@ -155,6 +158,16 @@ class SagaTool(BaseTool):
         if (approved := message if shown is None else self.action.arguments.approved(message, shown)) is None:
             raise InvalidInputError(f"the request of {self.name} changed after the user had approved it")
         return approved
+
+
+def _check_retry(request: Request) -> None:
+    """Refuse a call that may repeat a step, if ADK has started the whole invocation again."""
+    run = current_run()
+    if not (run.ctx.is_resumable or request.repeatable) and (step := run.steps.changed_by_callback(request)):
+        raise AmendsError(
+            f"{request.agent} started again, and only a callback's values differ from step {step}: "
+            "make the app resumable, or give the callback the same values on each attempt"
+        )
 
 
 def _has_written(context: ToolContext, key: str) -> bool:

@@ -6,6 +6,7 @@ which, the turn runs as a rerun, and `Reruns` judges it by the facts that this m
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,7 @@ from google.genai import types
 from amends.adk._history import descendants
 from amends.adk._inputs import value_digest
 from amends.adk._own_steps import open_turns
-from amends.adk._reruns import ADVICE, CODE, MODEL, PROGRESS, fact
+from amends.adk._reruns import ADVICE, CODE, MODEL, PROGRESS, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children, is_custom
 from amends.adk._run import written
 from amends.errors import AmendsError
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.context import Context
+    from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
     from google.adk.models.llm_request import LlmRequest
     from google.adk.models.llm_response import LlmResponse
@@ -36,8 +38,10 @@ if TYPE_CHECKING:
     from amends.adk._run import Run, Turn
     from amends.adk._steps import Request, Result
 
+_DIGITS = re.compile(r"\d+")
 
-def match_turn(run: Run, agent: BaseAgent) -> tuple[bool, str]:
+
+async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tuple[bool, str]:
     """Pass the finished turns before the one that starts now.
 
     Returns:
@@ -46,20 +50,43 @@ def match_turn(run: Run, agent: BaseAgent) -> tuple[bool, str]:
     name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
     if not (callers := restarts.custom_callers(name)):
         return False, ""
-    given = restarts.inputs.take(agent, callers, run.ctx.session)
+    given = await restarts.inputs.take(agent, callers, ctx)
     if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
         return False, ""
     reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
     if not run.ctx.is_resumable:
         return False, ""
     restarts.inputs.unrecorded[name] = given.whole
+    if run.is_decided:
+        return await _match_after_outcome(run, agent, ctx, given)
     if reruns.left[name] > 0:
         _rerun(run, agent, callers[-1])
         return False, ""
-    return _match(run, agent, given, callers[-1])
+    return await _match(run, agent, ctx, given, callers[-1])
 
 
-def _match(run: Run, agent: BaseAgent, given: Input, parent: str) -> tuple[bool, str]:
+async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input) -> tuple[bool, str]:
+    """Skip a turn if a finished one had its input and its requests. No rerun is possible, because nothing is undone."""
+    name, restarts, reason = agent.name, run.restarts, ""
+    turns, finished = restarts.turns_of(name)
+    for number in [number for number, each in turns.items() if number < finished and given.fits(each)]:
+        if not (changes := await _differences(run, agent, ctx, number)):
+            restarts.take_turn(name, number)
+            return True, ""
+        if all(_DIGITS.sub("", str(old)) == _DIGITS.sub("", str(new)) for old, new in changes):  # It may be a time.
+            reason = f"{name} started again, and only digits differ from a request that it has sent: {SAME_ITEMS}"
+    _forget_ends(run, agent)
+    return False, reason
+
+
+async def _differences(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[tuple[object, object]]:
+    """Compare the requests that an agent's stages would make with those of a finished turn."""
+    events = {each.author: each for each in reversed(run.restarts.stages_in(agent.name, number))}
+    stages: list[Any] = [each for each in descendants([agent]) if each.name in events and hasattr(each, "action")]
+    return [change for each in stages for change in await each.differences(run, ctx, events[each.name])]
+
+
+async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input, parent: str) -> tuple[bool, str]:
     name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
     finished = run.progress.ends[name] if run.ctx.end_of_agents.get(name) else 0
     is_waiting = any(run.is_below(each.owner, name) for each in run.history.calls() if each.is_open or each.is_unused)
@@ -70,6 +97,14 @@ def _match(run: Run, agent: BaseAgent, given: Input, parent: str) -> tuple[bool,
     number, is_certain = _find(run, agent, given, finished, is_waiting=is_waiting)
     if number is None:
         return False, f"{parent} started again and gave {name} other input than in its finished turns: {ADVICE}"
+    if is_certain and number < finished:
+        if await _differences(run, agent, ctx, number):
+            return False, f"{parent} started again, and {name} has other requests than its finished turn: {SAME_ITEMS}"
+        _skip(run, agent, given, number)
+        return True, ""
+    turns = restarts.turns_of(name)[0]
+    if name not in restarts.kept and any(given.fits_without_instruction(turns.get(each)) for each in range(finished)):
+        reruns.doubt(name, parent)
     if not is_certain:
         reruns.left[name] = finished - (number if number < finished else 0)
         _rerun(run, agent, parent)
@@ -77,14 +112,18 @@ def _match(run: Run, agent: BaseAgent, given: Input, parent: str) -> tuple[bool,
             restarts.pass_turns(name, number)
             restarts.enter(name)  # An unfinished rerun also stands for the turn that it repeats.
     elif number == finished and name not in restarts.kept:
-        first = next(filter(given.fits, restarts.turns_of(name)[0].values()), given.whole)
+        first = next(filter(given.fits, turns.values()), given.whole)
         reruns.progress[name] = [fact(PROGRESS, parent, *each) for each in given.whole.items() - first.items()]
     restarts.pass_turns(name, number if is_certain or name not in run.progress.states else finished)
-    if is_certain and number < finished:
-        run.progress.ends[name] = max(run.progress.ends[name] - number - 1, 0)
-        return True, ""
     _forget_ends(run, agent)
     return False, ""
+
+
+def _skip(run: Run, agent: BaseAgent, given: Input, number: int) -> None:
+    if _may_hide_input(run, agent, given):
+        run.restarts.reruns.skip_unchecked(agent.name)
+    run.restarts.pass_turns(agent.name, number)
+    run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)
 
 
 def _rerun(run: Run, agent: BaseAgent, parent: str) -> None:
@@ -145,12 +184,25 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
     else:  # With "rerun", the steps of the passed turns roll the saga back.
         return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
     is_distinct = len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1
+    # Distinct inputs may only count the items. After a rerun, a later agent may read what that has written.
+    is_distinct = is_distinct and not (_may_hide_input(run, agent, given) or restarts.reruns.left)
     is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or (is_on_the_way and _is_fixed(run, agent)))
     return number, number == finished or is_only
 
 
 def _has_plugins(run: Run) -> bool:
     return len(run.ctx.plugin_manager.plugins) > 1  # One is the sequence's own.
+
+
+def _may_hide_input(run: Run, agent: BaseAgent, given: Input) -> bool:
+    """Return whether code can give a turn an item that its input and its stages' requests do not show."""
+
+    def has_code(each: BaseAgent) -> bool:
+        tools: list[object] = getattr(each, "tools", [])
+        callbacks = (value for name, value in each if name.endswith("_callback"))
+        return is_custom(each) or any(callbacks) or not all(hasattr(tool, "action") for tool in tools)
+
+    return not given.is_exact or _has_plugins(run) or any(map(has_code, descendants([agent])))
 
 
 def _is_fixed(run: Run, agent: BaseAgent) -> bool:
@@ -171,9 +223,9 @@ async def reuse_step(
     reruns, turns = run.restarts.reruns, open_turns(run)
     if not (request.repeatable and (name := run.steps.find_equal(request, reruns.reusable(turns)))):
         return None
-    if again and run.steps.differs(request, name, again):
+    if again and run.steps.differences(request, name, again):
         return None
-    if request.call.startswith("t") and not request.delegated and run.steps.has_step(request):
+    if request.call.startswith("t") and not request.delegated and run.steps.step_of(request):
         return None  # ADK replays an interrupted call.
     if reason := reruns.reuse(turns, name, may_be_due=may_be_due):
         await run.fail(reason)

@@ -137,7 +137,8 @@ class Watcher(BasePlugin):
             run.restarts.reruns.plain_calls.add(tool_context.function_call_id)
         outer = run.delegate_of(tool_context.session)
         # Each call has its own task, so this ends with it.
-        DELEGATE.set(Delegate(identify(tool_context), outer.actions if outer else tool_context.actions))
+        actions = outer.actions if outer else tool_context.actions
+        DELEGATE.set(Delegate(identify(tool_context), actions, bool(confirmation and confirmation.confirmed)))
         if isinstance(tool, AgentTool) and has_own_session(tool) and not tool.include_plugins:
             _watch_without_plugins(tool.agent)
 
@@ -261,7 +262,7 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     agent_reached(run, agent)
     if not is_attached(run, agent) and agent.name not in run.adopted:
         _adopt(run, agent)
-    is_skipped, reason = match_turn(run, agent)
+    is_skipped, reason = await match_turn(run, agent, context.get_invocation_context())
     marker = SKIP if is_skipped else _hold(run, agent, context)
     if marker is not None:
         cancel_turn(run, agent.name)
