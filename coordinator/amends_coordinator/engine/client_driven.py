@@ -15,6 +15,8 @@ import asyncio
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, TypeGuard
 
+from cachetools import LRUCache
+
 from amends_coordinator.core import guards
 from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
@@ -46,6 +48,11 @@ RETRY_DELAY_S = 0.05
 BUSY_TIMEOUT_S, HEARTBEAT_BUSY_TIMEOUT_S = 3.0, 0.5
 """How long a request waits for its saga. Past the client's deadline, the client would take this node for dead."""
 
+LONGEST_DEFERRAL_S = 15.0
+"""How long a large step stays in the client while memory is full. Every SDK retries `SAGA_BUSY` for a minute."""
+
+DEFERRED_STEP_COUNT = 10_000
+
 LOADING_FRACTION = 0.25
 """The large sagas that requests are loading total at most this fraction of `max_running_bytes`."""
 
@@ -66,6 +73,7 @@ class ClientRunner:
         self._watch_hub = watch_hub
         self._loading = ByteSemaphore(int(context.settings.max_running_bytes * LOADING_FRACTION))
         self._queued_calls = asyncio.Lock()  # only one waits for `_loading`, so commits and reports pass the others
+        self._deferred: LRUCache[tuple[SagaId, StepName], float] = LRUCache(DEFERRED_STEP_COUNT)  # since when
 
     def new_token(self) -> str:
         return self._ids.token()
@@ -173,9 +181,16 @@ class ClientRunner:
         if (driver := self._supervisor.driver(saga_id)) is None:
             return None
         saga = _client_driven(saga_id, driver.stored).saga
-        if self._context.memory.must_not_grow(saga_id) and not is_loaded and _adds_large_call(request, saga):
+        if self._context.memory.must_not_grow(saga_id) and not is_loaded and self._defers(request, saga):
             return None
         return await driver.submit(request)
+
+    def _defers(self, request: ClientRequest, saga: Saga) -> bool:
+        """Whether a request adds a large call that has not yet waited for `LONGEST_DEFERRAL_S`."""
+        if not _is_call(request) or request.step.name in saga.plan.by_name or step_bytes(request.step) <= 4 * ROW_BYTES:
+            return False
+        now_s = self._context.clock.elapsed_s()
+        return now_s < self._deferred.setdefault((saga.id, request.step.name), now_s) + LONGEST_DEFERRAL_S
 
     async def _load_and_deliver(
         self, saga_id: SagaId, request: ClientRequest, end_s: float
@@ -241,10 +256,6 @@ def _is_large(stored: StoredSaga) -> bool:
 
 def _is_call(request: ClientRequest) -> TypeGuard[AddStep]:
     return isinstance(request, AddStep) and request.step.role is StepRole.CALL
-
-
-def _adds_large_call(request: ClientRequest, saga: Saga) -> bool:
-    return _is_call(request) and request.step.name not in saga.plan.by_name and step_bytes(request.step) > 4 * ROW_BYTES
 
 
 def _found(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:

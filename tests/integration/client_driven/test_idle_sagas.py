@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import grpc
 import pytest
@@ -14,6 +15,7 @@ from amends_coordinator.ledger.memory.watched import WatchedLedger
 from amends_coordinator.ports.ledger.sizes import saga_bytes
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.client_driven import NamedSteps, RawClient, packed
+from tests.support.scenarios.sagas import Do, Undo
 from tests.support.scenarios.sagas import steps as declared
 
 BUDGET = 1_600_000
@@ -134,6 +136,26 @@ def test_large_sagas_take_turns_while_small_ones_commits_and_aborts_pass():
             assert max(sizes) < BUDGET
 
     run(main)
+
+
+def test_large_parallel_steps_outlast_a_long_call_while_memory_is_full():
+    """L1: the call takes longer than the SDK retries SAGA_BUSY."""
+
+    async def main():
+        async with rehearsed(max_running_bytes=400_000) as (rehearsal, _), rehearsal.client.open("s") as saga:
+            saga._session._outage_limit_s = 60  # a rehearsal's client would retry for much longer
+
+            async def step(number, seconds, size):
+                await asyncio.sleep(number)
+                request = DoRequest(name="x" * size, amount=seconds)
+                await saga.call(f"s{number}", Do, request, undo=Undo(name="a"), timeout=timedelta(seconds=200))
+
+            hog = await RawClient(rehearsal.channel, "hog").open()
+            hogging = hog.execute("a", request=packed(DoRequest(name="x" * 300_000, amount=9)))
+            await asyncio.gather(hogging, step(0, 150, 1), *(step(number, 0, 150_000) for number in range(1, 5)))
+        return type(saga.outcome).__name__
+
+    assert run(main) == "Committed"
 
 
 def test_heartbeats_keep_a_large_saga_open_without_loading_it():

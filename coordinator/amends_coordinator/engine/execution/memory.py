@@ -174,7 +174,7 @@ class MemoryBudget:
         return pool is not self.small and self._must_queue(pool)
 
     def must_not_grow(self, saga_id: SagaId) -> bool:
-        """Whether a large saga takes no large step until it has left. Its calls in flight may keep it for long."""
+        """Whether a large saga defers large steps until it has left. Its calls in flight may keep it for long."""
         if not self.is_leaving(saga_id) or self._shares[saga_id].pool is self.small:
             return False
         return self.large.used_bytes + self.oversized.used_bytes > self._limit_bytes
