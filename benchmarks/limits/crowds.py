@@ -6,13 +6,14 @@ These cases check only memory. A saga that queues is written and loaded once mor
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 
 from amends import Committed, Saga
 from amends._client.arguments import pack
 from amends._definition.payloads import to_message
-from amends.v1.saga_service_pb2 import StartSagaRequest
+from amends.v1.saga_service_pb2 import StartSagaRequest, WaitSagaRequest
 from benchmarks.limits.harness import Case, Trial
-from benchmarks.limits.payloads import DOCUMENT
+from benchmarks.limits.payloads import DOCUMENT, waiting
 from benchmarks.limits.steps import Job, Work, work, worker
 
 single = Saga("single", input=Job)
@@ -42,7 +43,19 @@ async def unary_starts(trial: Trial, number: int) -> None:
         await trial.client.handle(single, started.saga.saga_id).result()
 
 
+async def waits(trial: Trial, number: int) -> None:
+    """This many waits for 20 sagas with an input of 1 MB time out at once."""
+    handles = [await trial.client.start(waiting, Job(document=DOCUMENT)) for _ in range(20)]
+
+    async def wait(index: int) -> None:
+        request = WaitSagaRequest(saga_id=handles[index % len(handles)].saga_id, wait_timeout=timedelta(seconds=2))
+        assert len((await trial.sagas.WaitSaga(request)).saga.input.value) > len(DOCUMENT)
+
+    await asyncio.gather(*map(wait, range(number)))
+
+
 CASES = [
     Case("many_client_driven", 60, "saga", client_driven, repeats=1),
     Case("many_unary_starts", 200, "start", unary_starts, repeats=1),
+    Case("many_waits", 500, "wait", waits, repeats=1),
 ]

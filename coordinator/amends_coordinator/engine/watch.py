@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import IntentState, SagaState
@@ -79,6 +79,21 @@ class Subscription:
         raise self._error
 
 
+class _Sent(NamedTuple):
+    """What a watch keeps of the last version that it yielded."""
+
+    version: int
+    state: SagaState
+    intent_count: int
+    is_due: bool
+    is_finished: bool
+
+    @classmethod
+    def of(cls, stored: StoredSaga) -> _Sent:
+        saga = stored.saga
+        return cls(stored.version, saga.state, len(saga.intents), saga.due_time is not None, _is_finished(saga))
+
+
 class WatchHub:
     """Delivers saga changes to this node's waiters and watchers."""
 
@@ -120,19 +135,24 @@ class WatchHub:
                 stored = await self._snapshot(saga_id, subscription)
                 if stored is None:
                     raise UnknownSagaError(saga_id)
-                if stored.version != known_version:
-                    yield stored
-                while not _is_finished(stored.saga):
-                    if len(stored.saga.intents) > UNPACED_INTENTS:
-                        await self._pause(stored.saga, subscription)
-                    subscription.forget(version := stored.version)
-                    del stored  # a saga that sleeps must not stay in memory for its watchers
-                    stored = await subscription.newer_than(version)
-                    yield stored
+                is_known = stored.version == known_version
+                while True:
+                    sent = _Sent.of(stored)
+                    subscription.forget(sent.version)
+                    # A saga must not stay in memory for a watcher that is idle or waits for its turn.
+                    unsent = [] if is_known else [stored]
+                    del stored
+                    if unsent:
+                        yield unsent.pop()
+                    if sent.is_finished:
+                        return
+                    if sent.intent_count > UNPACED_INTENTS and (sent.is_due or subscription.latest is not None):
+                        await self._pause(saga_id, sent, subscription)
+                    stored, is_known = await subscription.newer_than(sent.version), False
         finally:
             self._watcher_count -= 1
 
-    async def _pause(self, sent: Saga, subscription: Subscription) -> None:
+    async def _pause(self, saga_id: SagaId, sent: _Sent, subscription: Subscription) -> None:
         """Each message holds the whole saga, so a larger saga gets fewer. A change of its state is sent at once."""
 
         def is_urgent(saga: Saga) -> bool:
@@ -140,10 +160,10 @@ class WatchHub:
 
         if self._stopping:
             return
-        with self.subscribe(sent.id, is_urgent, takes_outlines=True) as urgent, suppress(TimeoutError):
+        with self.subscribe(saga_id, is_urgent, takes_outlines=True) as urgent, suppress(TimeoutError):
             if subscription.latest is not None:
                 urgent.offer(subscription.latest)
-            async with asyncio.timeout(len(sent.intents) * PAUSE_PER_INTENT_S):
+            async with asyncio.timeout(sent.intent_count * PAUSE_PER_INTENT_S):
                 await urgent.newer_than(0)
 
     def publish(self, stored: StoredSaga) -> None:

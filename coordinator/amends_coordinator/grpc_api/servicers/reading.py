@@ -14,6 +14,7 @@ from amends_coordinator.core.model.states import RUNNING
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import shown_payload, write_with_dead_letters
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, MessageBudget
+from amends_coordinator.grpc_api.read_queue import ReadQueue, version_key
 from amends_coordinator.grpc_api.response_size import (
     BATCH_BYTES,
     DEFAULT_LIMIT_BYTES,
@@ -67,13 +68,16 @@ class SagaReader:
         self._saga_limit_bytes = saga_limit_bytes
         self._unstated_limit_bytes = unstated_limit_bytes
         self._budget = MessageBudget()
+        self._queue = ReadQueue(self._budget, ledger)
         self._watched: LRUCache[tuple[object, ...], bytes] = LRUCache(DEFAULT_LIMIT_BYTES, getsizeof=len)
 
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
         saga_id = _saga_id(request.saga_id)
         stored = _found(saga_id, await self._ledger.load_outline(saga_id))
+        queued = self._queue.turn(stored, _whole_bytes(stored))
+        del stored
+        turn, stored = await queued
         definition = await self._definitions.of(stored)
-        turn = await self._budget.reserve(_whole_bytes(stored))
         _, data = await self._encode(stored, definition, self._limit_bytes(context), request.allow_outline)
         turn.start_sending()
         return data
@@ -111,8 +115,11 @@ class SagaReader:
         timeout_s = checks.wait_seconds("wait_timeout", timeout)
         checks.raise_if_any()
         stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s))
+        queued = self._queue.turn(stored, summary_bytes(stored.saga))
+        del stored
+        turn, stored = await queued
         definition, response = await self._definitions.of(stored), pb.WaitSagaResponse()
-        (await self._budget.reserve(summary_bytes(stored.saga))).start_sending()
+        turn.start_sending()
         write_with_dead_letters(response.saga, stored, definition)
         return response
 
@@ -129,7 +136,9 @@ class SagaReader:
                     if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
                         # Loaded once: it never changes, and a ledger outage must not end the stream.
                         definition = definition or await self._definitions.of(stored)
-                        turn = await self._budget.reserve(_whole_bytes(stored))
+                        queued = self._queue.turn(stored, _whole_bytes(stored), retries=True)
+                        del stored
+                        turn, stored = await queued  # noqa: PLW2901 - a later version replaces it
                         sent_version, data = await self._watch_message(
                             stored, definition, limit_bytes, request.allow_outline
                         )
@@ -163,8 +172,7 @@ class SagaReader:
         self, stored: StoredSaga, definition: CompiledDefinition, limit_bytes: int, allows_outline: bool, /
     ) -> tuple[int, bytes]:
         def key() -> tuple[object, ...]:
-            row = stored.saga.id, stored.version, stored.saga.updated_time, stored.owner, stored.paused_time
-            return *row, stored.purged is None, current_caller.get().masked, limit_bytes, allows_outline
+            return *version_key(stored), current_caller.get().masked, limit_bytes, allows_outline
 
         if (data := self._watched.get(key())) is None:
             stored, data = await self._encode(stored, definition, limit_bytes, allows_outline)

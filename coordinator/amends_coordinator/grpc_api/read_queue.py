@@ -1,0 +1,89 @@
+"""Queues large reads without keeping a saga in memory for each of them.
+
+Even an outline has the saga's whole input and output. Queued reads of one version therefore share one copy, and only
+`KEPT_BYTES` of such copies are kept. The other reads load their saga again when their turn comes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES
+from amends_coordinator.grpc_api.saga_encoding import approximate_bytes
+from amends_coordinator.ports.ledger import LedgerUnavailableError
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.grpc_api.message_budget import MessageBudget, Turn
+    from amends_coordinator.ports.ledger import Ledger, StoredSaga
+
+KEPT_BYTES = CAPACITY_BYTES
+"""No further saga is kept once the kept ones total this size."""
+
+RELOAD_DELAY_S = 1.0
+
+
+@dataclass(slots=True)
+class _Kept:
+    stored: StoredSaga
+    size_bytes: int
+    read_count: int = 0
+
+
+class ReadQueue:
+    """The reads of one node that wait for a turn."""
+
+    def __init__(self, budget: MessageBudget, ledger: Ledger) -> None:
+        self._budget, self._ledger = budget, ledger
+        self._kept: dict[tuple[object, ...], _Kept] = {}
+        self._kept_bytes = 0
+
+    async def turn(self, stored: StoredSaga, size_bytes: int, *, retries: bool = False) -> tuple[Turn, StoredSaga]:
+        """Return a turn with this or a later version of the saga. The caller must keep no reference to `stored`.
+
+        With `retries`, a ledger outage only delays the result.
+        """
+        if size_bytes <= SMALL_BYTES:
+            return await self._budget.reserve(size_bytes), stored
+        saga_id, key = stored.saga.id, version_key(stored)
+        kept = self._keep(key, stored)
+        del stored
+        if kept is None:
+            return await self._turn_and_reload(saga_id, size_bytes, retries=retries)
+        kept.read_count += 1
+        try:
+            return await self._budget.reserve(size_bytes), kept.stored
+        finally:
+            kept.read_count -= 1
+            if not kept.read_count:
+                self._kept_bytes -= self._kept.pop(key).size_bytes
+
+    def _keep(self, key: tuple[object, ...], stored: StoredSaga) -> _Kept | None:
+        if key not in self._kept and self._kept_bytes < KEPT_BYTES:
+            kept = self._kept[key] = _Kept(stored, approximate_bytes(stored.saga))
+            self._kept_bytes += kept.size_bytes
+        return self._kept.get(key)
+
+    async def _turn_and_reload(self, saga_id: SagaId, size_bytes: int, *, retries: bool) -> tuple[Turn, StoredSaga]:
+        while True:
+            turn = await self._budget.reserve(size_bytes)
+            try:
+                stored = await self._ledger.load_outline(saga_id)
+            except LedgerUnavailableError:
+                if not retries:
+                    raise
+                turn.end()
+                await asyncio.sleep(RELOAD_DELAY_S)
+                continue
+            if stored is None:
+                raise SagaNotFoundError(saga_id)
+            return turn, stored
+
+
+def version_key(stored: StoredSaga) -> tuple[object, ...]:
+    """Return a key that is equal for two copies of a saga only if a client cannot tell them apart."""
+    saga = stored.saga
+    return saga.id, stored.version, saga.updated_time, stored.owner, stored.paused_time, stored.purged is None
