@@ -9,7 +9,7 @@ from amends_coordinator.core.model.states import FastStrEnum, Resolution
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.ids import DeadLetterId, StepName
+    from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
 
 
 class Refusal(FastStrEnum):
@@ -90,12 +90,14 @@ class Terminate:
 class Signal:
     """Deliver a signal to a step that waits for one. `payload` is serialized deterministically.
 
-    `is_paused` says that the saga's timers are stopped after a restore.
+    `is_paused` says that the saga's timers are stopped after a restore. `arrival_time` is when the signal reached the
+    node, if that was before `at`.
     """
 
     at: EventContext
     step: StepName
     payload: bytes
+    arrival_time: Instant | None = None
     is_paused: bool = False
 
 

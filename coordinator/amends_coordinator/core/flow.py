@@ -106,17 +106,15 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
         action = draft.move(action, IntentMove.QUEUE)
     if action.state not in ACCEPTS_SIGNAL:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} is already {action.state}")
-    if _has_timed_out(draft, step, action) and not signal.is_paused:
+    if _has_timed_out(draft, step, action, signal.arrival_time or draft.at.now) and not signal.is_paused:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"the wait of step {step.name} has timed out")
     draft.put(action, response=signal.payload)
     return True
 
 
-def _has_timed_out(draft: Draft, step: StepPlan, action: Intent) -> bool:
+def _has_timed_out(draft: Draft, step: StepPlan, action: Intent, time: Instant) -> bool:
     """The driver may notice a timeout much later. A timeout that only opens a dead letter leaves the wait open."""
-    is_late = (
-        action.state is WAITING and action.next_attempt_time is not None and action.next_attempt_time <= draft.at.now
-    )
+    is_late = action.state is WAITING and action.next_attempt_time is not None and action.next_attempt_time <= time
     return is_late and (step.best_effort or not draft.plan.is_forward_only(step.name))
 
 

@@ -10,6 +10,7 @@ import json
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from amends_coordinator.core.abort import abort_failure
@@ -125,11 +126,12 @@ class CommandRunner:
                 return answered
         return _require_saga(request, await self._execute(request, command))
 
-    async def signal(self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes) -> StoredSaga | None:
+    async def signal(
+        self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes, arrival_time: Instant | None = None
+    ) -> StoredSaga | None:
         request = CommandRequest(method=SIGNAL_METHOD, saga_id=saga_id, actor=actor, details={"step": step})
-        return await self._execute(
-            request, lambda: Signal(at=self._context.event_context(), step=step, payload=payload)
-        )
+        signal = partial(Signal, step=step, payload=payload, arrival_time=arrival_time or self._context.clock.now())
+        return await self._execute(request, lambda: signal(at=self._context.event_context()))
 
     async def run_now(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
         request = CommandRequest(method="RunSagaNow", saga_id=saga_id, actor=actor)

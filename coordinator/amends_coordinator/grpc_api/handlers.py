@@ -52,14 +52,20 @@ CLEARED_BYTES = 16 << 10
 """A larger request is passed on in a buffer that is cleared after parsing, because its call may wait for long."""
 
 
-def reading_in_turn(handler: grpc.RpcMethodHandler[Any, Any], budget: RequestBudget) -> grpc.RpcMethodHandler[Any, Any]:
+def reading_in_turn(
+    method: str, handler: grpc.RpcMethodHandler[Any, Any], boundary: RequestBoundary
+) -> grpc.RpcMethodHandler[Any, Any]:
     """Serve a unary method as a client-streaming one, which looks the same on the wire but chooses when to read."""
     behaviour: Any = handler.unary_unary
 
     async def handle(_: object, context: Context) -> object:
-        data = await budget.read(context)
+        data = await boundary.large_requests.read(context)
         if not isinstance(data, bytes):
-            raise asyncio.CancelledError  # the call has ended, or gRPC has refused the request's size
+            # A call that was cancelled, or whose size gRPC has refused, already has its status and keeps it.
+            error = InvalidRequestError((Violation("", "the call ended without a request message"),))
+            with suppress(grpc.aio.InternalError):
+                await boundary.refuse(context, error, method=method)
+            raise asyncio.CancelledError
         if len(data) > CLEARED_BYTES:
             data = bytearray(data)
         return await behaviour(data, context)

@@ -4,16 +4,20 @@ A read holds its saga, the serialized response and gRPC's copy of that until the
 about five times its size while it is served, but only its own size while it waits.
 
 gRPC does not tell a request's size before it is read. A connection whose large requests queue for their turn is
-therefore read no further, and HTTP/2 flow control keeps its other requests in the client. A request with
-`SMALL_REQUEST_HEADER` is read at once.
+therefore read no further, and its other requests stay in gRPC's buffers. No connection waits for the reads of another,
+and a request with `SMALL_REQUEST_HEADER` is read at once.
+
+Small flow control windows would keep unread requests in the client. gRPC ties the connection's window to that of a
+call, though, so on a distant link they slow uploads down and make heartbeats queue behind them.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -27,7 +31,10 @@ if TYPE_CHECKING:
     import grpc
 
 CAPACITY_BYTES = 16 << 20
-"""The total size of the requests, or of the responses, in progress. A larger one proceeds alone."""
+"""The total size of the responses in progress. A larger one proceeds alone."""
+
+REQUEST_CAPACITY_BYTES = 8 << 20
+"""The same for requests."""
 
 SMALL_BYTES = SMALL_REQUEST_BYTES
 """A smaller message never waits."""
@@ -39,12 +46,16 @@ LONGEST_REQUEST_TURN_S = 5.0
 """A request that is not stored yet delays the others for this long. A shorter turn would flood a slow ledger."""
 
 LONGEST_READ_S = 1.0
-"""A request that arrives slowly delays the reads of others for this long."""
+"""A request that arrives slowly delays the other reads of its connection for this long."""
 
-READ_COUNT = 16
-"""The number of requests of unknown size that are read at once."""
+READ_COUNT = 8
+"""The number of requests of unknown size that are read at once from one connection."""
+
+UNREAD_COUNT = 200
+"""A connection's further calls are read at once, so that their size is counted and they can be refused."""
 
 _release_request: ContextVar[Callable[[], None] | None] = ContextVar("release_request", default=None)
+_arrival_s: ContextVar[float | None] = ContextVar("arrival_s", default=None)
 
 
 class NodeOverloadedError(Exception):
@@ -59,17 +70,32 @@ def release_request() -> None:
         release()
 
 
+def request_age_s() -> float:
+    """Return the time since the current call reached this node, or 0 if `RequestBudget.read` did not read it."""
+    arrival_s = _arrival_s.get()
+    return 0.0 if arrival_s is None else asyncio.get_running_loop().time() - arrival_s
+
+
+@dataclass(slots=True, weakref_slot=True)
+class _Connection:
+    """The calls of one peer that are not read yet. `progress_s` is when a large request last arrived or got a turn."""
+
+    reads: dict[object, float] = field(default_factory=dict[object, float])  # when each began, oldest first
+    unread: asyncio.Lock = field(default_factory=asyncio.Lock)
+    unread_count: int = 0
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    progress_s: float = 0.0
+
+
 class RequestBudget:
     """Admits large requests in order, and refuses them while those in memory total `limit_bytes`."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._held_bytes = 0
-        self._turns = MessageBudget()
+        self._turns = MessageBudget(REQUEST_CAPACITY_BYTES)
         self._queued: Counter[str] = Counter()  # the requests that wait for a turn, by peer
-        self._reads: dict[object, float] = {}  # when each read stops counting, oldest first
-        self._unread: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by peer
-        self._changed = asyncio.Event()
+        self._connections: WeakValueDictionary[str, _Connection] = WeakValueDictionary()  # by peer
 
     @property
     def has_queue(self) -> bool:
@@ -77,26 +103,46 @@ class RequestBudget:
 
     async def read(self, context: grpc.aio.ServicerContext[Any, Any]) -> object:
         """Read a call's request once there is room for a large one."""
-        loop, is_busy = asyncio.get_running_loop(), self._queued or self._unread or len(self._reads) >= READ_COUNT
-        if is_busy and not any(key == SMALL_REQUEST_HEADER for key, _ in context.invocation_metadata() or ()):
-            await self._wait_to_read(context.peer())
-        self._reads[token := object()] = loop.time() + LONGEST_READ_S
-        try:
+        loop = asyncio.get_running_loop()
+        _arrival_s.set(arrival_s := loop.time())
+        if any(key == SMALL_REQUEST_HEADER for key, _ in context.invocation_metadata() or ()):
             return await context.read()
+        if (connection := self._connections.get(peer := context.peer())) is None:
+            connection = self._connections[peer] = _Connection()
+        if connection.unread_count >= UNREAD_COUNT:
+            return await context.read()
+        connection.unread_count += 1
+        try:
+            async with connection.unread:
+                await self._wait_to_read(peer, connection, arrival_s)
         finally:
-            self._reads.pop(token, None)
-            self._changed.set()
+            connection.unread_count -= 1
+        connection.reads[token := object()] = loop.time()
+        try:
+            data = await context.read()
+            if isinstance(data, bytes) and len(data) > SMALL_BYTES:
+                connection.progress_s = loop.time()
+            return data
+        finally:
+            connection.reads.pop(token, None)
+            connection.changed.set()
 
-    async def _wait_to_read(self, peer: str) -> None:
-        async with self._unread.setdefault(peer, asyncio.Lock()):
-            while peer in self._queued or len(self._reads) >= READ_COUNT:
-                oldest, end_s = next(iter(self._reads.items()), (None, None))
-                self._changed.clear()
-                try:
-                    async with asyncio.timeout_at(end_s):
-                        await self._changed.wait()
-                except TimeoutError:
-                    self._reads.pop(oldest, None)
+    async def _wait_to_read(self, peer: str, connection: _Connection, arrival_s: float) -> None:
+        """Wait for the connection's earlier requests. Stalled ones cost `LONGEST_READ_S` in all, however many."""
+        while peer in self._queued or len(connection.reads) >= READ_COUNT:
+            end_s = None
+            if peer not in self._queued:
+                oldest, start_s = next(iter(connection.reads.items()))
+                if (now_s := asyncio.get_running_loop().time()) >= start_s + LONGEST_READ_S:
+                    del connection.reads[oldest]
+                    continue
+                end_s = min(start_s, max(arrival_s, connection.progress_s)) + LONGEST_READ_S
+                if now_s >= end_s:
+                    return
+            connection.changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(end_s):
+                    await connection.changed.wait()
 
     @asynccontextmanager
     async def admitted(self, size_bytes: int, peer: str = "") -> AsyncGenerator[None]:
@@ -127,14 +173,16 @@ class RequestBudget:
             return await self._turns.reserve(size_bytes)
         finally:
             self._queued -= Counter([peer])
-            self._changed.set()
+            if (connection := self._connections.get(peer)) is not None:
+                connection.progress_s = asyncio.get_running_loop().time()
+                connection.changed.set()
 
 
 class MessageBudget:
     """Gives large messages their turns in order."""
 
-    def __init__(self) -> None:
-        self._room = ByteSemaphore(CAPACITY_BYTES)
+    def __init__(self, capacity_bytes: int | None = None) -> None:
+        self._room = ByteSemaphore(capacity_bytes or CAPACITY_BYTES)
 
     async def reserve(self, size_bytes: int) -> Turn:
         """Wait for room. The turn ends with the current task, which gRPC ends once it has sent the response."""

@@ -116,8 +116,8 @@ class Api:
         telemetry: Telemetry,
     ) -> None:
         self.tracker = RequestTracker()
-        self.large_requests = RequestBudget(settings.max_running_bytes)
-        boundary = RequestBoundary(self.tracker, telemetry)
+        boundary = RequestBoundary(self.tracker, telemetry, large_requests=RequestBudget(settings.max_running_bytes))
+        self.boundary = boundary
         self.access = AccessControl(settings.access, ledger=ledger, boundary=boundary, sagas=runner.clients)
         handlers = all_handlers(
             tracker=self.tracker,
@@ -133,7 +133,7 @@ class Api:
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
             saga_limit_bytes=settings.saga_limit_bytes,
-            large_requests=self.large_requests,
+            large_requests=boundary.large_requests,
             default_response_limit_bytes=settings.default_response_limit_bytes,
             propagators=settings.propagators,
         )
@@ -167,7 +167,7 @@ class ApiServer(grpc.GenericRpcHandler):
         if found is None:
             return None
         handler = self._api.access.protect(method := handler_call_details.method[1:], found)
-        return reading_in_turn(handler, self._api.large_requests) if method in PAYLOAD_METHODS else handler
+        return reading_in_turn(method, handler, self._api.boundary) if method in PAYLOAD_METHODS else handler
 
     def bind(self) -> int:
         """Bind the port, unless already bound, and return it. Raises `CannotListenError`."""
@@ -230,8 +230,6 @@ def _options(settings: ApiSettings) -> list[tuple[str, int]]:
         # Off except among workers, so that a second process gets an error instead of half of the connections.
         ("grpc.so_reuseport", int(settings.shares_ports)),
         ("grpc.max_receive_message_length", max(MESSAGE_LIMIT_BYTES, 4 * settings.payload_limit_bytes)),
-        # Probing would grow each call's flow control window from 64 KiB to megabytes, which gRPC buffers unread.
-        ("grpc.http2.bdp_probe", 0),
         # Waiting clients may send a keepalive ping every 5 s.
         ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
         ("grpc.keepalive_permit_without_calls", 1),

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping
 
     from amends_coordinator.core.model.client import ClientRequest
-    from amends_coordinator.core.model.ids import DeadLetterId, StepName
+    from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Resolution
     from amends_coordinator.ports.ledger import Started, StoredSaga
@@ -182,8 +182,13 @@ class SagaCommands(Protocol):
         """
         ...
 
-    async def signal(self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes) -> StoredSaga | None:
-        """Store the validated signal of a step that takes one. A repeated signal writes nothing."""
+    async def signal(
+        self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes, arrival_time: Instant | None = None
+    ) -> StoredSaga | None:
+        """Store the validated signal of a step that takes one. A repeated signal writes nothing.
+
+        The step's timeout is compared with `arrival_time`, which defaults to now.
+        """
         ...
 
     async def run_now(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:

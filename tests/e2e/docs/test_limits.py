@@ -13,7 +13,15 @@ from amends_coordinator.definitions.validation import durations, flow, step_orde
 from amends_coordinator.engine import client_driven
 from amends_coordinator.engine.execution import responses, size_limits
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api import errors, message_budget, response_size, server, trace_context, validation
+from amends_coordinator.grpc_api import (
+    errors,
+    message_budget,
+    read_queue,
+    response_size,
+    server,
+    trace_context,
+    validation,
+)
 from amends_coordinator.grpc_api.servicers import operator_service, static_requests, statistics
 from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 from amends_coordinator.settings import Settings
@@ -78,6 +86,7 @@ def test_large_reads_have_the_limits_of_the_code():
         message_budget.SMALL_BYTES,
         message_budget.CAPACITY_BYTES,
         message_budget.LONGEST_TURN_S,
+        read_queue.KEPT_BYTES,
     ]
 
 
@@ -85,10 +94,11 @@ def test_large_messages_have_the_limits_of_the_code():
     section = PAGE.partition("## Many large messages at once")[2]
     assert numbers(section.strip().partition("\n\n")[0]) == [
         message_budget.SMALL_BYTES,
-        message_budget.CAPACITY_BYTES,
+        message_budget.REQUEST_CAPACITY_BYTES,
         message_budget.LONGEST_REQUEST_TURN_S,
         message_budget.READ_COUNT,
-        64 << 10,  # gRPC's default flow control window
+        message_budget.LONGEST_READ_S,
+        message_budget.UNREAD_COUNT,
         message_budget.SMALL_BYTES,
         message_budget.CAPACITY_BYTES,
         transport.LARGE_INPUT_BYTES,
@@ -98,6 +108,7 @@ def test_large_messages_have_the_limits_of_the_code():
         responses.UNANSWERED_ITEM_COUNT,
         LARGE_BYTES,
         client_driven.BUSY_TIMEOUT_S,
+        client_driven.LONGEST_DEFERRAL_S,
     ]
 
 

@@ -169,7 +169,7 @@ async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_p
 
 async def test_large_requests_take_turns_and_are_refused_beyond_a_total(monkeypatch):
     monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
-    size, finish, served = message_budget.CAPACITY_BYTES // 2, asyncio.Event(), []
+    size, finish, served = message_budget.REQUEST_CAPACITY_BYTES // 2, asyncio.Event(), []
     budget = message_budget.RequestBudget(5 * size)
 
     async def serve(number):
@@ -190,7 +190,7 @@ async def test_large_requests_take_turns_and_are_refused_beyond_a_total(monkeypa
 
 async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_path, monkeypatch):
     monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
-    monkeypatch.setattr(message_budget, "CAPACITY_BYTES", 1)
+    monkeypatch.setattr(message_budget, "REQUEST_CAPACITY_BYTES", 1)
     monkeypatch.setattr(message_budget, "READ_COUNT", 2)
     monkeypatch.setattr(message_budget, "LONGEST_READ_S", 3_600)
     began, finish, size = asyncio.Event(), asyncio.Event(), message_budget.SMALL_BYTES + 1
@@ -229,7 +229,7 @@ async def test_sdk_sends_a_burst_of_large_starts_that_the_coordinator_would_refu
 
 async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(starting, "CAPACITY_BYTES", 1)
-    monkeypatch.setattr(message_budget, "CAPACITY_BYTES", 1)  # the waiting start must also have ended its turn
+    monkeypatch.setattr(message_budget, "REQUEST_CAPACITY_BYTES", 1)  # the waiting start must have ended its turn
     monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
     saga, given = copies(0), ScenarioInput(note=NOTE * 2)
     async with serving(tmp_path) as coordinator, grpc.aio.insecure_channel(coordinator.address) as channel:

@@ -113,6 +113,26 @@ async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_me
     assert cluster.saga("waits").state is state
 
 
+@pytest.mark.parametrize("why", ["it arrived in time", "the wait is past the point of no return"])
+@in_cluster
+async def test_signal_is_accepted_after_the_timeout_of_a_saga_that_waits_for_memory(cluster, why):
+    """S12."""
+    saga, is_timely = Saga("approval", input=ScenarioInput, timeout=HOUR), why == "it arrived in time"
+    if not is_timely:
+        saga.pivot("pivot", Do(name="pivot"))
+    saga.wait_for("approval", DoResponse, timeout=MINUTE)
+    node = await cluster.add(takes(100), max_running_bytes=BUDGET)
+    await start(node, saga, ["waits"], 400_000)
+    await asyncio.sleep(1 if is_timely else 101)
+    await start(node, order(), ["hog"], 400_000)
+    arrival_time = node.engine.commands._context.clock.now() if is_timely else None
+    await asyncio.sleep(70)
+    assert not cluster.saga("waits").dead_letters, "no driver has acted on the timeout"
+    await node.engine.commands.signal("waits", ACTOR, step="approval", payload=b"", arrival_time=arrival_time)
+    await asyncio.sleep(70)
+    assert cluster.saga("waits").state is SagaState.COMMITTED
+
+
 @in_cluster
 async def test_small_sagas_are_bounded_by_their_total_size(cluster):
     node = await cluster.add(takes(5), max_running_bytes=BUDGET)

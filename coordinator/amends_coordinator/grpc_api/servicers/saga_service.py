@@ -9,7 +9,7 @@ from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_plan
 from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
-from amends_coordinator.core.model.ids import DefinitionVersion, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.payloads.completion import Sender
@@ -19,6 +19,7 @@ from amends_coordinator.grpc_api.mapping import (
     definition_message,
     saga_with_dead_letters,
 )
+from amends_coordinator.grpc_api.message_budget import request_age_s
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, LIMIT_KEY
 from amends_coordinator.grpc_api.servicers.listing import ParticipantFilter, definition_page, saga_page, saga_query
@@ -137,6 +138,7 @@ class SagaService:
         return pb.AbortSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
 
     async def SignalSaga(self, request: pb.SignalSagaRequest, context: Context) -> pb.SignalSagaResponse:
+        arrival_time = Instant(self._clock.now() - round(request_age_s() * 1e6))
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context, reason_required=False)
@@ -154,7 +156,9 @@ class SagaService:
             stored=None if earlier is None else earlier.response,
             sender=_sender(context),
         )
-        stored = await self._commands.signal(saga_id, actor, step=StepName(request.step), payload=payload)
+        stored = await self._commands.signal(
+            saga_id, actor, step=StepName(request.step), payload=payload, arrival_time=arrival_time
+        )
         if stored is None:
             raise SagaNotFoundError(saga_id)
         return pb.SignalSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
