@@ -31,6 +31,8 @@ POLL_INTERVAL_S = 0.2
 POLL_BATCH_SIZE = 500
 UNPACED_INTENTS = 16
 PAUSE_PER_INTENT_S = 0.001
+KEPT_SAGA_COUNT = 32
+"""With more subscribed sagas, a watch that is still sending drops a newer large version and loads it again later."""
 WAIT_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
 """The states that end a wait."""
 
@@ -47,6 +49,7 @@ class Subscription:
         self.version = 0
         self.takes_outlines = takes_outlines
         self.reloads = False
+        self.is_sending = False
         self._wakes = wakes
         self._error: Exception | None = None
         self._changed = asyncio.Event()
@@ -143,9 +146,16 @@ class WatchHub:
                     unsent = [] if is_known else [stored]
                     del stored
                     if unsent:
+                        subscription.is_sending = True
                         yield unsent.pop()
+                        subscription.is_sending = False
                     if sent.is_finished:
                         return
+                    if subscription.latest is None and subscription.version > sent.version:
+                        subscription.version = sent.version  # after an outage, a poll finds the dropped version
+                        with suppress(LedgerUnavailableError):
+                            if await self._snapshot(saga_id, subscription) is None:
+                                raise UnknownSagaError(saga_id)
                     if sent.intent_count > UNPACED_INTENTS and (sent.is_due or subscription.latest is not None):
                         await self._pause(saga_id, sent, subscription)
                     stored, is_known = await subscription.newer_than(sent.version), False
@@ -170,6 +180,9 @@ class WatchHub:
         """Offer a durable version of a saga to its subscribers."""
         for subscription in self._subscriptions.get(stored.saga.id, ()):
             subscription.offer(stored)
+            is_crowded = subscription.is_sending and len(self._subscriptions) > KEPT_SAGA_COUNT
+            if is_crowded and stored.saga.payload_bytes > LARGE_BYTES:
+                subscription.forget(stored.version)
 
     def stop(self) -> None:
         """End all waits and watches. Idempotent."""

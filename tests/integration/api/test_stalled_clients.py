@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from contextlib import aclosing
 from types import SimpleNamespace
 
 import grpc
@@ -9,6 +10,8 @@ import pytest
 
 from amends.testing import run
 from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.engine import watch
 from amends_coordinator.engine.commands import CommandRunner
 from amends_coordinator.grpc_api import message_budget, read_queue, server
 from amends_coordinator.grpc_api.message_budget import LONGEST_READ_S, UNREAD_COUNT, MessageBudget, RequestBudget
@@ -20,9 +23,12 @@ from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.waiting import eventually
 
 
-def call(peer, upload_s):
-    """The context of a call whose request takes this long to arrive."""
-    return SimpleNamespace(peer=lambda: peer, invocation_metadata=tuple, read=lambda: asyncio.sleep(upload_s, b""))
+def call(peer, *, stalls=False):
+    """The context of a call whose request arrives at once or never."""
+    arrived = asyncio.Event()
+    if not stalls:
+        arrived.set()
+    return SimpleNamespace(peer=lambda: peer, invocation_metadata=tuple, read=arrived.wait)
 
 
 @pytest.mark.parametrize(
@@ -33,9 +39,9 @@ def call(peer, upload_s):
 def test_stalled_uploads_delay_a_request_by_a_constant_at_most(peers, delay_s):
     async def main():
         budget = RequestBudget(1 << 30)
-        stalled = [asyncio.create_task(budget.read(call(peer, 3_600))) for peer in peers]
+        stalled = [asyncio.create_task(budget.read(call(peer, stalls=True))) for peer in peers]
         await asyncio.sleep(0)
-        await budget.read(call("own", 0))
+        await budget.read(call("own"))
         for task in stalled:
             task.cancel()
         return message_budget.request_age_s()
@@ -102,6 +108,21 @@ async def test_queued_reads_do_not_each_keep_their_saga(tmp_path, monkeypatch, k
         assert len(held_by_reads(ids)) == 1
         has_room.set()
         assert [each.saga.input.value for each in await reads] == [given.SerializeToString()] * 9
+
+
+async def test_watch_that_is_still_sending_drops_a_newer_version_and_loads_it_later(tmp_path, monkeypatch):
+    monkeypatch.setattr(watch, "KEPT_SAGA_COUNT", 0)
+    hubs, subscribe = [], watch.WatchHub.subscribe
+    monkeypatch.setattr(watch.WatchHub, "subscribe", lambda hub, *a, **k: hubs.append(hub) or subscribe(hub, *a, **k))
+    async with embedded_coordinator(tmp_path) as coordinator:
+        handle = await coordinator.client.start(copies(0), ScenarioInput(note=NOTE), saga_id="changed")
+        await coordinator.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="changed", wait_timeout={"nanos": 1_000}))
+        async with aclosing(hubs[0].watch("changed", known_version=0)) as changes:
+            await anext(changes)
+            await handle.signal("go", ScenarioOutput())
+            await handle.wait()
+            assert not held_by_reads(["changed"])
+            assert (await anext(changes)).saga.state is SagaState.COMMITTED
 
 
 def held_by_reads(ids):

@@ -134,11 +134,11 @@ class SagaReader:
             try:
                 async for stored in changes:
                     if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
-                        # Loaded once: it never changes, and a ledger outage must not end the stream.
-                        definition = definition or await self._definitions.of(stored)
                         queued = self._queue.turn(stored, _whole_bytes(stored), retries=True)
                         del stored
                         turn, stored = await queued  # noqa: PLW2901 - a later version replaces it
+                        # Loaded once: it never changes, and a ledger outage must not end the stream.
+                        definition = definition or await self._definitions.of(stored)
                         sent_version, data = await self._watch_message(
                             stored, definition, limit_bytes, request.allow_outline
                         )
