@@ -10,6 +10,7 @@ from uuid import uuid4
 
 from langchain_core.runnables.config import merge_configs, var_child_runnable_config
 from langgraph.errors import is_invalid_resume
+from langgraph.pregel import Pregel
 from langgraph.types import Command
 
 from amends._client.session import is_open
@@ -35,14 +36,14 @@ from amends.langgraph._thread import (
     next_superstep,
     recorded,
 )
-from amends.langgraph._turns import take_turn
+from amends.langgraph._turns import Turn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Generator
+    from datetime import timedelta
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
-    from langgraph.pregel import Pregel
     from langgraph.types import StateSnapshot
 
     from amends._client.client import SagaClient
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
+FINAL_NOTE = "amends_final"
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
 
 
@@ -80,11 +82,11 @@ class Invocation:
         self._input: Any = given
         self._shown: list[str] = []
         self._fresh: dict[str, object] = {}
-        self._overlapped = False
         self._own: CheckpointTuple | None = None
         with _as_root_graph():
             self._merged = merge_configs(graph.config, config)
         self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
+        self._turn = Turn(self.thread)
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
         if self._starts:
             self.labels[INPUT_LABEL] = self.thread.digest(self._input)
@@ -132,16 +134,20 @@ class Invocation:
             )
 
     @asynccontextmanager
-    async def turn(self) -> AsyncGenerator[None]:
-        """Wait until no other resume of the saga runs. A plain answer is for the question that waits before that."""
-        if self._own is None or not await self.thread.inputs():
-            yield
-            return
-        self._shown = [each.id for each in (await self.state(latest=True)).interrupts]
-        async with take_turn(self.thread) as self._overlapped:
-            self._own = await self.thread.latest_of(self._saga_id)
-            if self._overlapped and not self._starts and self._input is not None and self._input.resume is not None:
-                await self._check_first(_answers_by_id(self._input.resume, self._shown))  # the saga may have ended
+    async def turn(self, client: SagaClient, wait: timedelta | None) -> AsyncGenerator[None]:
+        """Wait until no other call for the saga runs. A plain answer is for the question that waits before that."""
+
+        async def saga_is_open() -> bool:
+            return is_open(await client.get(self._saga_id))
+
+        resume = None if self._starts or self._input is None else self._input.resume
+        if resume is not None:
+            self._shown = [each.id for each in (await self.state(latest=True)).interrupts]
+        async with self._turn.take(saga_is_open, wait):
+            if not self._turn.is_start:
+                self._own = await self.thread.latest_of(self._saga_id)
+            if resume is not None and self._turn.overlapped:
+                await self._check_first(_answers_by_id(resume, self._shown))  # the saga may have ended
             yield
 
     def check_saga(self, saga: Saga) -> None:
@@ -173,7 +179,7 @@ class Invocation:
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
                 "call update_state(config, None) and resume with None to get the questions again"
             )
-        if self._starts or (self._input is None and self._overlapped):
+        if self._starts or (self._input is None and self._turn.overlapped):
             await self._repeat(state)
         elif self._input is not None and self._input.resume is not None:
             await self._claim_answers(state, self._input)
@@ -210,6 +216,8 @@ class Invocation:
         """Run the graph until it pauses or ends."""
         if self.stays_paused:
             return
+        self._turn.invoked = True
+        tasks.subgraph_nodes = {name for name, node in self._graph.nodes.items() if isinstance(node.bound, Pregel)}
         # An answer from a call that started no node does not count, because that call's `update` may be lost.
         accepted = {*self._fresh, *(slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE))}
         stored = {key: each for key, each in (await self._answers()).items() if each.slot in accepted}
@@ -243,6 +251,16 @@ class Invocation:
         hidden = handler_questions(await self.thread.get("", checkpoint_of(state.config)), {t.id for t in state.tasks})
         # LangGraph lists a question of a nested `@task` once for each caller.
         return state._replace(interrupts=tuple({each.id: each for each in (*state.interrupts, *hidden)}.values()))
+
+    async def choose_final(self, state: StateSnapshot) -> StateSnapshot:
+        """Return the state to commit. The first run that gets this far chooses it, because its commit may succeed."""
+        await self.thread.note(FINAL_NOTE, "", checkpoint_of(state.config))
+        return await self.final() or state
+
+    async def final(self) -> StateSnapshot | None:
+        """Return the state that was chosen for the commit. A run that lost its lease may have written a later one."""
+        chosen = await self.thread.notes(FINAL_NOTE)
+        return await self._graph.aget_state(self.thread.at(chosen[0])) if chosen else None
 
     async def _leftovers(self, owner: str) -> list[str]:
         """Return the nodes whose triggers are set but not ready. A new input discards only the ready ones."""

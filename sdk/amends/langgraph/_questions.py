@@ -6,7 +6,7 @@ A question's key has the place of its task, a digest of its value and tool call,
 from __future__ import annotations
 
 from threading import Lock
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from amends.langgraph._internals import interrupt_id
 
@@ -20,6 +20,13 @@ MAX_UNUSED_ANSWERS = 3
 """A task that has left this many answers unused changes its question at each restart, and would ask forever."""
 
 
+class FirstAsked(NamedTuple):
+    """When a question was first asked: its number in the saga, and its number in that attempt of its task."""
+
+    order: int
+    position: int
+
+
 class Questions:
     """The questions and answers of all runs of one saga. Sync nodes and tools use it from their threads."""
 
@@ -27,13 +34,15 @@ class Questions:
         self._note, self._lock = note, Lock()
         self._numbers: dict[str, dict[str, int]] = {}
         self._answers: dict[str, object] = {}
+        self._first: dict[str, FirstAsked] = {}
         self._delivered, self._fresh = set[str](), list[str]()
 
     async def recall(self, thread: Thread, answers: dict[str, object], fresh: list[str]) -> None:
         """Read what earlier runs asked. `answers` is by interrupt id, and `fresh` has the slots that this run fills."""
         self._fresh = fresh
         self._delivered = {key for (key,) in await thread.notes(DELIVERED_NOTE)}
-        for asked, task, key, number in await thread.notes(QUESTION_NOTE):
+        for asked, task, key, number, *first in await thread.notes(QUESTION_NOTE):
+            self._first[key] = FirstAsked(*first)
             self._numbers.setdefault(task, {})[key] = number
             if asked in answers:
                 self._answers[key] = answers[asked]
@@ -50,14 +59,28 @@ class Questions:
             self._note(DELIVERED_NOTE, key)
         return self._answers.get(key)
 
-    def ask(self, task: str, key: str) -> int:
+    def ask(self, task: str, key: str, position: int) -> int:
         """Return a question's number in its task. Each has its own, so that an interrupt id names one question."""
         with self._lock:
             numbers = self._numbers.setdefault(task, {})
             number = numbers.setdefault(key, max(numbers.values(), default=-1) + 1)
-        self._note(QUESTION_NOTE, interrupt_id(task, number), task, key, number)
+            first = self._first.setdefault(key, FirstAsked(len(self._first), position))
+        self._note(QUESTION_NOTE, interrupt_id(task, number), task, key, number, *first)
         return number
 
     def unused(self, *prefixes: str) -> list[object]:
-        """Return the answers that no question has got, among the keys with these prefixes."""
-        return [each for key, each in self._answers.items() if key.startswith(prefixes) and key not in self._delivered]
+        """Return the answers that no question has got and no other answer replaces, among the keys with a prefix."""
+        delivered = self._answers.keys() & self._delivered.copy()
+        keys = (key for key in self._answers if key.startswith(prefixes) and key not in delivered)
+        return [self._answers[key] for key in keys if not any(self._replaces(each, key) for each in delivered)]
+
+    def _replaces(self, key: str, other: str) -> bool:
+        """Whether the answer to a question also settles another version of it, or a repeat of it in a retry."""
+        (place, digest, _), (other_place, other_digest, _) = key.rsplit(" ", 2), other.rsplit(" ", 2)
+        if place != other_place:
+            return False
+        first, other_first = self._first[key], self._first[other]
+        is_version = first.position == other_first.position
+        if is_version and first.order > other_first.order:
+            return True
+        return (is_version or digest == other_digest) and self._answers[key] == self._answers[other]

@@ -90,7 +90,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
     """Start or resume a graph whose nodes and tools add steps to one saga, with `current_saga()`.
 
     A pause keeps the saga open, an exception rolls it back, and the end of the graph commits it. A cancelled or killed
-    run decides nothing: call again to continue. If the saga has already ended, no node runs. Resumes of one saga
+    run decides nothing: call again to continue. If the saga has already ended, no node runs. Calls for one saga
     run one at a time, so a call may wait for another.
 
     Args:
@@ -107,12 +107,13 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         name: As for `SagaClient.open`.
         labels: As for `SagaClient.start`, up to 14.
         metadata: As for `SagaClient.start`.
-        wait_timeout: As for `SagaClient.open`.
+        wait_timeout: As for `SagaClient.open`. It also limits the wait for another call.
         **options: Passed to `graph.ainvoke`, for example `context`. `durability="exit"` counts as "async".
 
     Raises:
         GraphRunError: The call does not fit the thread or the saga. Neither has changed.
         CoordinatorUnavailableError: The saga's state is unknown. Call again.
+        WaitTimeoutError: `wait_timeout` has passed. Call again.
     """
     if find_saga() is not None:
         raise GraphRunError("a nested saga could commit before the outer one fails; invoke this graph as a subgraph")
@@ -130,7 +131,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         labels={**(labels or {}), **invocation.labels},
         metadata=metadata,
     )
-    async with invocation.turn(), GraphSaga(attached, invocation.thread) as saga:
+    async with invocation.turn(client, wait_timeout), GraphSaga(attached, invocation.thread) as saga:
         ending = _Ending(sorted({*required_steps, *invocation.recorded(REQUIRED_KEY).split()}), pivot, then)
         return await _run(saga, invocation, ending)
 
@@ -157,7 +158,8 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
         await _roll_back(saga, error)
     if isinstance(saga.outcome, Committed) or isinstance(error, SagaNotRunningError):
         error = None  # it is not what ended the saga
-    state = await invocation.state()
+    final = await invocation.final() if isinstance(saga.outcome, Committed) else None
+    state = final or await invocation.state()
     return GraphRun(saga.saga_id, saga.outcome, state.values, () if saga.outcome else state.interrupts, error)
 
 
@@ -222,6 +224,7 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     done = {each.step for each in found.intents if each.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
     if missing := [step for step in ending.required_steps if step not in done]:
         return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
+    state = await invocation.choose_final(state)
     try:
         pivot = ending.pivot and saga.defer("commit_pivot", ending.pivot(state.values))
         calls = ending.then(state.values) if ending.then else ()

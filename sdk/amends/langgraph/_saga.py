@@ -92,13 +92,15 @@ class GraphSaga(AttachedSaga):
         """Wait for the outcome of a saga that is already decided."""
         await self._wait(await self.read())
 
-    async def _call(self, name: str, *args: Any, **options: Any) -> Any:
+    async def _call(self, name: str, method: Any, request: Any, **options: Any) -> Any:
         self._running()
         if options.get("read_only"):
-            return await super().call(await self.tasks.name_read(name), *args, **options)
+            read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
+            name = await self.tasks.name_read(name, self._thread.digest([read.method, read.request.value]))
+            return await super().call(name, method, request, **options)
         attempt = await self.tasks.request(name)
         try:
-            result = await super().call(name, *args, **options)
+            result = await super().call(name, method, request, **options)
         except (StepRejected, SagaNotRunningError):
             self.tasks.discard(name)
             raise

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
 PLAIN_NOTE, READ_NOTE = "amends_plain_answer", "amends_read"
+INPUT_NOTE, USED_NOTE = "amends_subgraph_input", "amends_used_input"
 UNANSWERED = "the graph continued past an unanswered interrupt in {}; let GraphInterrupt propagate"
 CUT_OFF = "the graph continued after a handoff, an error or a timeout had cut off {}; join a parallel branch first"
 UNREAD = "{} left the stream of a subgraph, which may have had more nodes; read the stream to its end"
@@ -54,12 +55,18 @@ SEPARATE = (
 )
 DETACHED = "{} ran without its node's config, or after its node had ended; pass the node's config, and await the call"
 UNDELIVERED = "{} restarted and did not ask again, so it would ignore its answer; ask on each run, or resume with None"
+CHANGED_INPUT = (
+    "{} restarted and passed other input to a subgraph or @task, which keeps the answers and steps of its first input; "
+    "compute the input in an earlier node, call in a fixed order, and pass only values that the checkpointer can store"
+)
 REPEATED = (
     "the graph has already called step {!r}, which would not run again; "
     "number the name if each call must act, or keep the first result in the state"
 )
 UNKNOWN = "the graph has skipped a goto or a Send, because it has no node {}"
 JOINS = "{}. If the subgraph has not changed, replace its joins that may never fire with plain edges and defer=True"
+MANAGED_KEYS = ("remaining_steps", "is_last_step")
+"""LangGraph computes these state keys again in each run."""
 LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 
 ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
@@ -105,6 +112,7 @@ class Attempt:
         tools: The tools that are running.
         subgraphs: The subgraphs that are running.
         counters: Numbers the equal questions and the equal reads of the attempt.
+        positions: Numbers all questions of the attempt.
         subgraphs_before: How many subgraphs the task's earlier attempts in this run have invoked.
         error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
         frames: The frames that `error` had passed when the attempt ended.
@@ -127,6 +135,7 @@ class Attempt:
     tools: set[UUID] = field(default_factory=set[UUID])
     subgraphs: set[UUID | None] = field(default_factory=set[UUID | None])
     counters: dict[str, Iterator[int]] = field(default_factory=dict[str, Any])
+    positions: Iterator[int] = field(default_factory=count)
     error: BaseException | None = None
     subgraphs_before: int = 0
     frames: int = 0
@@ -166,13 +175,14 @@ class Tasks(GraphCallbackHandler):
         at_breakpoint: Whether a static breakpoint has stopped this run.
         lost: The steps that the graph must request again, because their checkpoints are gone.
         errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
+        subgraph_nodes: The root graph's nodes that are subgraphs. No code of theirs can act on a changed input.
     """
 
     run_inline = raise_error = True
 
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started = self.at_breakpoint = False
-        self.lost = set[str]()
+        self.lost, self.subgraph_nodes = set[str](), set[str]()
         self.questions = Questions(self._note)
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
@@ -182,6 +192,7 @@ class Tasks(GraphCallbackHandler):
         self._callers: dict[str, Attempt] = {}
         self._ended: list[Attempt] = []
         self._plain_runs = set[UUID | None]()
+        self._inputs: dict[UUID | None, str] = {}
         self._subgraph_counts: dict[str, int] = {}
         self._parents: dict[UUID | None, UUID | None] = {}
         self._failed = set[UUID | None]()
@@ -229,6 +240,8 @@ class Tasks(GraphCallbackHandler):
             self._begin(attempt)
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
+        elif attempt is not None and not isinstance(inputs, Command | None):  # it may be a subgraph
+            self._inputs[run_id] = self._digest(_without_managed_keys(inputs))
         self._enter(run_id, parent, attempt, self._tool_calls.get(parent))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
@@ -250,19 +263,24 @@ class Tasks(GraphCallbackHandler):
             raise self.errors.setdefault("", GraphRunError(DETACHED.format("interrupt()")))
         self._check_not_asked()
         key = attempt.key(self._digest([question, self._tool_calls.get(run_id, ToolCall()).digest]))
+        position = next(attempt.positions)
+        self._use_inputs(attempt)
         if (answer := self.questions.deliver(key)) is not None:
             return answer
         if len(self.questions.unused(f"{attempt.place} ")) >= MAX_UNUSED_ANSWERS:
             raise self._refuse(attempt, CHANGING)
         self._interrupted(attempt)
         ASKED.set(attempt)
-        return Unanswered(self.questions.ask(attempt.task, key))
+        return Unanswered(self.questions.ask(attempt.task, key, position))
 
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
         if (caller := self._runs.get(_run_id())) is not None:
             self._callers[task] = caller
-            caller.calls[task] = self._digest(arguments)
+            caller.calls[task] = digest = self._digest(arguments)
+            replayed = {each.arguments for each in self._records.last(task) if not each.failed}
+            if replayed - {digest} and (USED_NOTE, (caller.task, task)) in self._notes:
+                self._refuse(caller, CHANGED_INPUT)
 
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
         if (attempt := self._runs.get(event.run_id)) is not None:  # only a root graph reports this event
@@ -278,6 +296,7 @@ class Tasks(GraphCallbackHandler):
             self._note(PLAIN_NOTE, event.checkpoint_id)
         elif (PLAIN_NOTE, (event.checkpoint_id,)) in self._notes:
             raise self._refuse(attempt, REUSED)
+        self._check_input(attempt, namespace, event.run_id)
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) and attempt.run_id in (run_id, details.get("parent_run_id")):
@@ -303,7 +322,8 @@ class Tasks(GraphCallbackHandler):
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
-        self._notes |= {(PLAIN_NOTE, tuple(value)): True for value in await self._thread.notes(PLAIN_NOTE)}
+        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE):
+            self._notes |= {(kind, tuple(value)): True for value in await self._thread.notes(kind)}
         for step, path in await self._read():
             if step in effects:
                 self._requesters.setdefault(step, set()).update(path.values())
@@ -317,10 +337,10 @@ class Tasks(GraphCallbackHandler):
         unfinished[token] = NOT_AWAITED.format(call, node_of(attempt.task if attempt else ""))
         return lambda: unfinished.pop(token)
 
-    async def name_read(self, step: str) -> str:
+    async def name_read(self, step: str, request: str) -> str:
         """Return the name for a read-only call. Each call after the first gets a suffix, so that it reads again."""
         attempt, tool_call = self._runs.get(run_id := _run_id()), self._tool_calls.get(run_id, ToolCall())
-        key = attempt.key(f"{step} {tool_call.digest}") if attempt else uuid4().hex
+        key = attempt.key(f"{step} {request} {tool_call.digest}") if attempt else uuid4().hex
         await self._thread.note(READ_NOTE, step, [step, key])
         return step if [step, key] in await self._thread.notes(READ_NOTE) else f"{step[:47]}_{self._digest(key)}"
 
@@ -328,6 +348,7 @@ class Tasks(GraphCallbackHandler):
         """Record that the current task is about to request a step."""
         attempt, path = self._locate(step)
         self._check_not_asked()
+        self._use_inputs(attempt)
         other, self._paths[step] = self._paths.get(step, path), path
         if _are_parallel(path, other):
             raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
@@ -410,6 +431,23 @@ class Tasks(GraphCallbackHandler):
         if other.task != caller.task and is_live and other.nesting[0].superstep == caller.nesting[0].superstep:
             raise self._refuse(caller, SHARED)
 
+    def _use_inputs(self, attempt: Attempt) -> None:
+        """Note that a question or a step depends on the input of each `@task` and subgraph around it."""
+        for each in attempt.nesting:
+            if error := self.errors.get(each.task):
+                raise error
+            if each.parent is not None:
+                self._note(USED_NOTE, each.parent.task, each.graph if each.arguments is None else each.task)
+
+    def _check_input(self, caller: Attempt, namespace: str, run_id: UUID | None) -> None:
+        """Refuse a new input for a resumed subgraph that has a question or a step. LangGraph would ignore it."""
+        if run_id not in self._inputs or (caller.parent is None and node_of(caller.task) in self.subgraph_nodes):
+            return
+        call = (caller.task, namespace)
+        earlier = {value[2] for kind, value in self._notes.copy() if kind == INPUT_NOTE and value[:2] == call}
+        if earlier - {self._inputs[run_id]} and (USED_NOTE, call) in self._notes:
+            raise self._refuse(caller, CHANGED_INPUT)
+
     def _begin(self, attempt: Attempt) -> None:
         self.started = True
         self.questions.accept()
@@ -427,6 +465,8 @@ class Tasks(GraphCallbackHandler):
             if attempt.arguments is None:
                 self._use_subgraph(attempt.parent, attempt.graph)
                 attempt.parent.subgraphs.add(attempt.parent_run_id)
+                if (digest := self._inputs.get(attempt.parent_run_id)) is not None:
+                    self._note(INPUT_NOTE, attempt.parent.task, attempt.graph, digest)
                 self._note(PASSED_NOTE, attempt.graph, attempt.superstep)
 
     def _parent(self, details: dict[str, Any]) -> UUID | None:
@@ -463,7 +503,7 @@ class Tasks(GraphCallbackHandler):
         try:
             return self._thread.digest(value)
         except Exception:  # noqa: BLE001 - LangGraph does not store arguments, so they can be any object
-            return ""
+            return uuid4().hex  # nothing shows that it equals another value
 
     def _enter(self, run_id: UUID, parent: UUID | None, attempt: Attempt | None, tool_call: ToolCall | None) -> None:
         if attempt is not None:
@@ -648,6 +688,12 @@ def _config() -> RunnableConfig:
 def _run_id() -> UUID | None:
     """Return the id of the current runnable."""
     return getattr(_config().get("callbacks"), "parent_run_id", None)
+
+
+def _without_managed_keys(state: object) -> object:
+    if not isinstance(state, dict):
+        return state
+    return {key: value for key, value in cast("dict[object, object]", state).items() if key not in MANAGED_KEYS}
 
 
 def _routes(result: object) -> set[str]:

@@ -51,12 +51,16 @@ class Thread:
         return {"configurable": {"thread_id": self.id, "checkpoint_ns": namespace, **chosen}}
 
     def digest(self, value: object) -> str:
-        """Hash a value without the order of its keys and the ids that LangGraph gives to its messages."""
+        """Hash a value and its class, without the order of its keys and the ids that LangGraph gives to messages."""
         item: Any = value
+        name = f"{type(value).__module__}.{type(value).__qualname__}"
         if isinstance(value, BaseModel):
-            item = {key: each for key, each in value if key != "id" or not isinstance(value, BaseMessage)}
+            kept = ((key, each) for key, each in value if key != "id" or not isinstance(value, BaseMessage))
+            item = [name, {key: self._field_digest(value, key, each) for key, each in kept}]
         elif is_dataclass(value):
-            item = {each.name: getattr(value, each.name) for each in fields(value)}
+            item = [name, {each.name: getattr(value, each.name) for each in fields(value)}]
+        elif hasattr(value, "_asdict"):  # a named tuple
+            item = [name, item._asdict()]
         kind = type(cast("object", item))
         if issubclass(kind, dict):
             item = {"keys": sorted(map(self.digest, item.items()))}
@@ -65,6 +69,12 @@ class Thread:
         elif issubclass(kind, list | tuple):
             item = list(map(self.digest, item))
         return hashlib.sha256(repr(self._saver.serde.dumps_typed(item)).encode()).hexdigest()[:16]
+
+    def _field_digest(self, model: BaseModel, key: str, value: object) -> str:
+        try:
+            return self.digest(value)
+        except TypeError:  # LangGraph stores what the model's own serializer returns
+            return self.digest(model.model_dump(include={key}))
 
     async def get(self, namespace: str = "", checkpoint_id: str | None = None) -> CheckpointTuple | None:
         return await self._saver.aget_tuple(self.at(checkpoint_id, namespace))

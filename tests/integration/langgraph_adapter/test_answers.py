@@ -1,14 +1,19 @@
 """An answer reaches the question that it was given for, and no other."""
 
+from dataclasses import dataclass
+from fractions import Fraction
 from itertools import count
+from typing import Annotated, Any
 
 import pytest
 from langchain_core.messages import AIMessage
+from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
+from pydantic import BaseModel, PlainSerializer
 
 from amends.langgraph import GraphRunError
 from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys
@@ -16,6 +21,23 @@ from tests.integration.langgraph_adapter.test_threads import YES
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
+
+
+@dataclass
+class Keep:
+    sku: str
+
+
+class Refund(Keep):
+    pass
+
+
+class Quote(BaseModel):
+    total: Annotated[Any, PlainSerializer(str)]
+
+
+class Discount(Quote):
+    pass
 
 
 def questions(run):
@@ -71,6 +93,71 @@ async def test_changed_question_is_asked_again_but_not_forever(shop):
     assert [questions(await shop.run(graph, YES)) for _ in range(2)] == [[2], [3]]
     run = await shop.run(graph, YES)
     assert (run.status, "another question at each restart" in str(run.error), shop.log) == ("compensated", True, [])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("100?", "120?"),
+        (Keep("tea"), Refund("tea")),
+        (Quote(total=1), Discount(total=1)),
+        (Quote(total=Fraction(1)), Quote(total=Fraction(90))),
+    ],
+    ids=["text", "dataclass", "model", "field_serializer"],
+)
+async def test_question_that_changes_once_commits_after_its_new_answer(shop, first, second):
+    versions = iter([first, second, second])
+    await shop.start(graph := shop.chain(lambda _: {"notes": [interrupt(next(versions))]}))
+    assert (await shop.run(graph, Command(resume="old"))).status == "paused"
+    run = await shop.run(graph, Command(resume="new"))
+    assert (run.status, run.values["notes"]) == ("committed", ["new"])
+
+
+async def test_answer_of_another_class_is_a_different_answer(shop):
+    (question,) = (await shop.start(graph := shop.chain(asks_twice))).interrupts
+    await shop.run(graph, Command(resume={question.id: Quote(total=Fraction(1))}))
+    with pytest.raises(GraphRunError, match="another run has answered it"):
+        await shop.run(graph, Command(resume={question.id: Discount(total=Fraction(1))}))
+
+
+@pytest.mark.parametrize(("second", "status"), [("yes", "committed"), ("no", "compensated")])
+async def test_question_that_a_retry_repeats_needs_an_equal_answer(shop, second, status):
+    errors = [ConnectionError()]
+
+    async def flaky(state):
+        interrupt("approve?")
+        if errors:
+            raise errors.pop()
+
+    node = RunnableLambda(flaky).with_retry(retry_if_exception_type=(ConnectionError,), wait_exponential_jitter=False)
+    await shop.start(graph := shop.chain(node))
+    await shop.run(graph, Command(resume="yes"))
+    assert (await shop.run(graph, Command(resume=second))).status == status
+
+
+@pytest.mark.parametrize(
+    ("how", "first", "second"),
+    [("subgraph", 100, 100), ("subgraph", 100, 9000), ("task", 100, 100), ("task", 100, 9000), ("task", min, max)],
+)
+async def test_approval_is_not_reused_for_other_input(shop, how, first, second):
+    prices = iter([first, first, second])
+    approve = task(asks) if how == "task" else shop.chain(asks, subgraph=True).ainvoke
+
+    async def charges(state):
+        await approve({"notes": [next(prices)]})
+        interrupt("ship today?")
+        await buy("tea")
+
+    await shop.start(graph := shop.chain(charges))
+    await shop.run(graph, YES)
+    run = await shop.run(graph, YES)
+    expected = ("committed", False, ["tea"]) if first == second else ("compensated", True, [])
+    assert (run.status, "passed other input" in str(run.error), shop.log) == expected
+
+
+async def test_answer_with_an_update_resumes_a_node_that_is_a_subgraph(shop):
+    await shop.start(graph := shop.chain(shop.chain(asks, subgraph=True)))
+    assert (await shop.run(graph, Command(resume=True, update={"notes": ["signed"]}))).status == "committed"
 
 
 @pytest.mark.parametrize("blocking", [False, True])

@@ -11,7 +11,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
 
-from amends.langgraph import GraphRunError, current_saga
+from amends.langgraph import GraphRunError, _turns, current_saga
 from amends.langgraph._saga import GraphSaga
 from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys
 from tests.integration.langgraph_adapter.test_graphs import RETRY, order
@@ -134,7 +134,8 @@ async def test_node_that_update_state_restarts_must_repeat_its_steps(shop):
 
 
 @pytest.mark.parametrize("one_node", [False, True])
-async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_node):
+async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_node, monkeypatch):
+    monkeypatch.setattr(_turns, "LEASE_S", 0)
     choices, both = iter(["tea", "cup"]), asyncio.Barrier(2)
 
     async def chooses(state):
@@ -150,7 +151,8 @@ async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_nod
     assert ({run.status for run in runs} - {"paused"}, shop.effects) == ({"compensated"}, {})
 
 
-async def test_concurrent_run_cannot_add_a_step_just_before_the_commit(shop):
+async def test_concurrent_run_cannot_add_a_step_just_before_the_commit(shop, monkeypatch):
+    monkeypatch.setattr(_turns, "LEASE_S", 0)
     checked, began, finish = asyncio.Event(), asyncio.Event(), GraphSaga.finish
 
     async def chooses(state):
@@ -234,6 +236,37 @@ async def test_repeated_read_runs_again_unless_its_node_restarts(shop):
     await shop.start(graph := shop.chain(reads_twice, reads_twice), required_steps=["stock"])
     await shop.run(graph, YES)
     assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["stock"] * 4)
+
+
+async def test_reads_under_one_name_keep_their_results_in_any_order(shop):
+    orders = iter([["tea", "car"], ["car", "tea"]])
+
+    async def reads(state):
+        for item in next(orders):
+            await current_saga().call("stock", take, Item(item), read_only=True)
+        interrupt("approve?")
+
+    await shop.start(graph := shop.chain(reads))
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea", "car"])
+
+
+async def test_committed_saga_reports_its_state_after_a_stalled_run_has_continued(shop, monkeypatch):
+    monkeypatch.setattr(_turns, "LEASE_S", 0)
+    began, committed = asyncio.Event(), asyncio.Event()
+
+    async def chooses(state):
+        if began.is_set():
+            return {"notes": ["tea"]}
+        began.set()
+        await committed.wait()
+        return {"notes": ["cup"]}
+
+    stalled = asyncio.create_task(shop.start(graph := shop.chain(chooses, acts), durability="sync"))
+    await began.wait()
+    first = await shop.start(graph)
+    committed.set()
+    runs = [first, await stalled, await shop.run(graph, None)]
+    assert ([(run.status, run.values["notes"]) for run in runs], shop.log) == ([("committed", ["tea"])] * 3, ["tea"])
 
 
 async def test_parallel_tool_calls_need_their_own_names(shop):

@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from amends.langgraph import _turns
 from amends.langgraph._tasks import CLAIM_NOTE, Tasks
 from amends.langgraph._thread import Thread
 from tests.integration.langgraph_adapter import killed
@@ -17,8 +18,9 @@ ROLL_BACK = ("after-step.sync.pot", "after-step.async.pot", "after-step.exit.pot
 
 @pytest.mark.slow
 @pytest.mark.crash
-async def test_each_effect_happens_once_or_is_undone(shop, tmp_path):
+async def test_each_effect_happens_once_or_is_undone(shop, tmp_path, monkeypatch):
     """S3, S4."""
+    monkeypatch.setattr(_turns, "LEASE_S", 0.5)
     command = (sys.executable, "-m", killed.__name__, shop.client.target, tmp_path / "graph.db", *COMMIT, *ROLL_BACK)
     async with spawn_async(*command, cwd=CHECKOUT) as process:
         assert await process.wait() == 0

@@ -12,6 +12,7 @@ from langgraph.types import Command, interrupt
 
 import amends
 from amends.langgraph import GraphRunError, _turns, run_graph
+from amends.langgraph._invocation import Invocation
 from amends.langgraph._thread import Thread
 from tests.integration.langgraph_adapter.nodes import asks, buy, buys
 from tests.support.client.orders import Item, take
@@ -126,6 +127,73 @@ async def test_resume_waits_for_the_lease_of_a_killed_run(shop, paused):
     expires = time.time() + 0.3
     await Thread(shop.saver, shop.config, "s").note(_turns.TURN_NOTE, "1", [1, "killed", expires - _turns.LEASE_S])
     assert ((await shop.run(paused, YES)).status, time.time() > expires) == ("committed", True)
+
+
+@pytest.mark.parametrize("given", [{"notes": []}, None], ids=["input", "none"])
+async def test_call_waits_for_a_running_start(shop, given):
+    starts, began, released = [], asyncio.Event(), asyncio.Event()
+
+    async def plans(state):
+        starts.append(state)
+        began.set()
+        if len(starts) == 1:
+            await released.wait()
+
+    first = asyncio.create_task(shop.start(graph := shop.chain(plans, asks), durability="sync"))
+    await began.wait()
+    try:
+        with pytest.raises(amends.WaitTimeoutError, match="still running"):
+            await shop.run(graph, given, wait_timeout=timedelta(seconds=0.1))
+    finally:
+        released.set()
+        runs = await asyncio.gather(first, shop.run(graph, given))
+    assert ([run.status for run in runs], len(starts)) == (["paused"] * 2, 1)
+
+
+async def test_ended_saga_is_reported_without_the_lease(shop, paused):
+    await Thread(shop.saver, shop.config, "s").note(_turns.TURN_NOTE, "1", [1, "stuck", time.time()])
+    async with shop.client.attach("s") as saga:
+        await saga.abort("operator")
+    async with asyncio.timeout(_turns.LEASE_S / 2):
+        assert (await shop.run(paused, None)).status == "compensated"
+
+
+@pytest.mark.parametrize("other", [YES, {"notes": []}], ids=["refused", "repeated"])
+async def test_none_passes_a_breakpoint_behind_a_call_that_ran_no_node(shop, other, monkeypatch):
+    await shop.start(graph := shop.chain(buys("tea"), buys("cup"), interrupt_before=["n1"]))
+    holding, polled, notes, prepare = asyncio.Event(), asyncio.Event(), Thread.notes, Invocation.prepare
+
+    async def held_prepare(invocation):
+        holding.set()
+        await polled.wait()
+        await prepare(invocation)
+
+    async def watched_notes(thread, kind):
+        found = await notes(thread, kind)
+        if holding.is_set() and kind == _turns.TURN_NOTE:
+            polled.set()
+        return found
+
+    monkeypatch.setattr(Invocation, "prepare", held_prepare)
+    monkeypatch.setattr(Thread, "notes", watched_notes)
+    first = asyncio.create_task(shop.run(graph, other))
+    await holding.wait()
+    _, run = await asyncio.gather(first, shop.run(graph, None), return_exceptions=True)
+    assert (run.status, shop.log) == ("committed", ["tea", "cup"])
+
+
+async def test_run_that_is_cancelled_as_it_claims_the_lease_releases_it(shop, paused, monkeypatch):
+    note = Thread.note
+
+    async def cancelling_note(*args):
+        await note(*args)
+        monkeypatch.setattr(Thread, "note", note)
+        cancelled.cancel()
+
+    monkeypatch.setattr(Thread, "note", cancelling_note)
+    await asyncio.wait([cancelled := asyncio.create_task(shop.run(paused, YES))])
+    async with asyncio.timeout(_turns.LEASE_S / 2):
+        assert (cancelled.cancelled(), (await shop.run(paused, YES)).status) == (True, "committed")
 
 
 async def test_first_of_two_conflicting_answers_wins(shop):

@@ -202,7 +202,8 @@ async def test_restarted_caller_must_repeat_its_task(shop, restart, second, nest
     run = await shop.start(graph := shop.chain(workflow) if nested else workflow)
     run = await shop.run(graph, YES) if restart == "interrupt" else run
     assert (run.status, shop.names("s")) == (("committed", ["tea"]) if second == "tea" else ("compensated", []))
-    assert second == "tea" or str(run.error).endswith("without them: tea")
+    reason = "passed other input" if (restart, second) == ("interrupt", "cup") else "without them: tea"
+    assert second == "tea" or reason in str(run.error)
 
 
 @pytest.mark.parametrize("how", ["handoff", "answered_handoff", "cancelled", "tool"])
