@@ -14,6 +14,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 from langchain_core.messages import BaseMessage
 from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from pydantic import BaseModel
 
 from amends.errors import AmendsError
@@ -40,6 +41,8 @@ class Thread:
         if not isinstance(checkpointer, BaseCheckpointSaver):
             raise GraphRunError("compile the graph with a checkpointer: only its checkpoints show that it has ended")
         self._saver: BaseCheckpointSaver[Any] = checkpointer
+        serde = self._saver.serde
+        self._serde = serde.serde if isinstance(serde, EncryptedSerializer) else serde  # ciphertexts never repeat
         if (thread_id := config.get("configurable", {}).get("thread_id")) is None:
             raise GraphRunError('config needs {"configurable": {"thread_id": ...}}')
         self.id, self._saga_id, self._stored = str(thread_id), saga_id, ""
@@ -68,7 +71,7 @@ class Thread:
             item = {"members": sorted(map(self.digest, item))}
         elif issubclass(kind, list | tuple):
             item = list(map(self.digest, item))
-        return hashlib.sha256(repr(self._saver.serde.dumps_typed(item)).encode()).hexdigest()[:16]
+        return hashlib.sha256(repr(self._serde.dumps_typed(item)).encode()).hexdigest()[:16]
 
     def _field_digest(self, model: BaseModel, key: str, value: object) -> str:
         try:

@@ -9,6 +9,7 @@ import pytest
 from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -68,6 +69,25 @@ async def test_refusal_that_a_restarted_node_does_not_ask_for_rolls_back(shop, n
     await shop.start(graph := shop.chain(asks_once, buys("tea")))
     run = await shop.run(graph, Command(resume=False))
     assert (run.status, "n0 restarted and did not ask again" in str(run.error), shop.log) == ("compensated", True, [])
+
+
+class NonceCipher:
+    """Like AES with a nonce, it never gives the same output twice."""
+
+    nonces = count()
+
+    def encrypt(self, plaintext):
+        return "nonce", next(self.nonces).to_bytes(8) + plaintext[::-1]
+
+    def decrypt(self, name, ciphertext):
+        return ciphertext[8:][::-1]
+
+
+async def test_answer_reaches_its_question_in_an_encrypted_checkpointer(shop):
+    shop.saver.serde = EncryptedSerializer(NonceCipher())
+    await shop.start(graph := shop.chain(asks, buys("tea")))
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert len(shop.log) == 1
 
 
 async def test_answers_follow_their_questions_when_the_order_changes(shop):
