@@ -15,7 +15,7 @@ from tests.agents.test_stages import COMMITTED
 pytestmark = pytest.mark.slow
 
 
-def looping(child, current, *, gives="item", midway=False, orders=("abc",), forwards=lambda event: True):
+def looping(child, current, *, gives="item", midway=False, orders=("abc",), forwards=lambda event: True, extra=dict):
     """Return an agent that runs `child` for each item. It writes the item, its position or nothing to the state."""
     done, starts = set(), list(orders)
 
@@ -25,7 +25,7 @@ def looping(child, current, *, gives="item", midway=False, orders=("abc",), forw
             for position, item in enumerate([each for each in items if not (midway and each in done)]):
                 current.append(item)
                 if gives:
-                    actions = EventActions(state_delta={gives: item if gives == "item" else position})
+                    actions = EventActions(state_delta={gives: item if gives == "item" else position, **extra()})
                     yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=actions)
                 async for event in child.run_async(ctx):
                     if forwards(event):
@@ -153,10 +153,10 @@ async def test_items_in_another_order_are_not_skipped(chat, way):
     current = []
     root = chat.sequence(looping(worker(current, way), current, gives="", orders=["abc", "cab"]), resume="rerun")
     outcome = await finish(chat, root, "a")
-    assert (outcome, effects) == (COMMITTED, [*"acb"]) if way == "function" else is_rolled_back(outcome)
+    assert is_rolled_back(outcome)
 
 
-@pytest.mark.parametrize(("changing", "resume"), [("10:0{}", "rerun"), ("10:0{}", True), ("{} left", True)])
+@pytest.mark.parametrize(("changing", "resume"), [("10:0{}", "rerun"), ("{} left", "rerun"), ("{} left", True)])
 @rehearsed
 async def test_instruction_that_changes_by_itself_does_not_buy_twice(chat, changing, resume):
     def instruction(context):

@@ -272,6 +272,8 @@ class World:
         """Allow the refusal of a rerun whose model counts a `LoopAgent`'s iterations, or repeats a repeatable call."""
         if found := re.search(r"started again, and (\w+) .* in a turn that may be finished", reason):
             below = [each for node, _ in walk(self.case.tree) if node.name == found[1] for each, _ in walk(node)]
+            loops = (node for node, _ in walk(self.case.tree) if node.kind == "loop")
+            below += [node for node in loops if any(each.name == found[1] for each, _ in walk(node))]
             if any(each.kind == "loop" or any(call.kind == "twice" for call in calls_of(each)) for each in below):
                 self.excuses.add("an uncertain turn")
 

@@ -1,20 +1,16 @@
 """Describes what custom agents give a sub-agent, so that a resume can tell its turns apart.
 
 An input maps each state key that those agents wrote, their texts since the sub-agent's previous turn, and the
-instructions to a digest. The first event of a turn stores it.
+constant instructions to a digest. The first event of a turn stores it.
 """
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from google.adk.agents.llm_agent import LlmAgent
-from google.adk.agents.readonly_context import ReadonlyContext
-
-from amends.adk._history import OWN_STEPS, RESTORED, TEMPORARY, USER, descendants, text_of
+from amends.adk._history import OWN_STEPS, RESTORED, TEMPORARY, descendants, text_of
 from amends.adk._steps import digest
 from amends.adk._values import canonical
 
@@ -22,13 +18,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from google.adk.agents.base_agent import BaseAgent
-    from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
     from google.adk.sessions import Session
 
 Digests = dict[str, str]
 INSTRUCTION = "instruction"
-_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d+:\d\d[\d:.]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +30,6 @@ class Input:
     whole: Digests
     given: Digests
     """The part that this run has produced. The rest is state that an earlier run wrote."""
-    is_exact: bool
-    """Whether the digests cover the whole text of each instruction."""
 
     def fits_without_instruction(self, recorded: Digests | None) -> bool:
         """Return whether this run has given a text or state, and a recorded turn got all of that."""
@@ -86,7 +78,7 @@ class Inputs:
         keys = (each.keys() - self._written[name].keys() for name, each in self._earlier.items())
         return [key.removeprefix("state:") for each in keys for key in each]
 
-    async def take(self, agent: BaseAgent, callers: Sequence[str], ctx: InvocationContext) -> Input:
+    def take(self, agent: BaseAgent, callers: Sequence[str], session: Session) -> Input:
         """Return the input of the turn that starts now. `callers` are the custom agents above it, outermost first."""
         earlier, given, texts = Digests(), Digests(), list[str]()
         for name in callers:
@@ -94,34 +86,12 @@ class Inputs:
             given |= self._written[name]
             texts += self._texts[name][self._heard[name].get(agent.name, 0) :]
             self._heard[name][agent.name] = len(self._texts[name])
-        given |= _without_event(ctx.session, self._initial.get(callers[0], {}), callers)
+        given |= _without_event(session, self._initial.get(callers[0], {}), callers)
         given |= {"text": digest(*texts)} if texts else {}
-        models = (each for each in descendants([agent]) if isinstance(each, LlmAgent))
-        instructions = [await _instruction(each, ctx, given) for each in models]
-        given[INSTRUCTION] = digest(*(text for text, _ in instructions))
-        return Input(earlier | given, given, all(is_whole for _, is_whole in instructions))
-
-
-async def _instruction(agent: LlmAgent, ctx: InvocationContext, given: Digests) -> tuple[str, bool]:
-    """Return the part of an instruction that is the same on each start of a turn, and whether that is all of it."""
-    if isinstance(agent.instruction, str):
-        return agent.instruction, True
-    if not ctx.is_resumable:
-        return "", False
-    changed = {key for each in ctx.session.events if each.author != USER for key in each.actions.state_delta}
-    state = {
-        key: value
-        for key, value in ctx.session.state.items()
-        if f"state:{key}" in given or not (key in changed or ":" in key)
-    }
-    session = ctx.session.model_copy(update={"state": state, "events": []})
-    context = ReadonlyContext(ctx.model_copy(update={"session": session, "agent": agent, "user_content": None}))
-    try:
-        texts = [(await agent.canonical_instruction(context))[0] for _ in range(2)]
-        first, second = (_TIME.sub("", each) for each in texts)
-    except Exception:  # noqa: BLE001 - it may need a key that is left out here
-        return "", False
-    return (first, first == texts[0]) if first == second else ("", False)
+        # Only ADK calls an instruction function, because a call can have effects.
+        instructions = (getattr(each, "instruction", None) for each in descendants([agent]))
+        given[INSTRUCTION] = digest(*(each for each in instructions if isinstance(each, str)))
+        return Input(earlier | given, given)
 
 
 def changes_in(event: Event) -> Digests:

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 from google.protobuf import descriptor_pool, json_format
 from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
 from amends._payload_rules import is_repeated
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
-    from google.protobuf.message import Message
 
 Json = dict[str, Any]
 
@@ -86,3 +86,16 @@ def _field_schema(field: FieldDescriptor, parents: tuple[Descriptor, ...]) -> Js
     elif field.type == field.TYPE_BYTES:
         one["description"] = "Base64"
     return {"type": "array", "items": one} if is_repeated(field) else one
+
+
+def leaves(value: Any, path: tuple[object, ...] = ()) -> dict[tuple[object, ...], object]:
+    """Return the scalars of a message by their paths, at any depth. Each container has an empty entry."""
+    parts: list[tuple[object, Any]]
+    container: Any = value
+    if isinstance(value, str | bytes | int | float | None):
+        return {path: repr(value)}
+    if isinstance(value, Message):
+        parts = [(field.full_name, each) for field, each in value.ListFields()]
+    else:
+        parts = list(container.items() if hasattr(container, "items") else enumerate[Any](container))
+    return {path: ""} | {key: leaf for name, each in parts for key, leaf in leaves(each, (*path, name)).items()}

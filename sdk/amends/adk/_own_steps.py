@@ -109,7 +109,7 @@ def step_requested(run: Run, name: str) -> None:
     if has_effect:
         reruns.add(turns, STEP_NAME + name, *[fact(CODE, "step", name)] * (not call_of(name)))
     # A stage's request may differ only by a time, so its parent must declare that it continues midway.
-    is_refused = call_of(name).startswith("s") and run.restarts.kept.isdisjoint(turns)
+    is_refused = (run.is_strict or call_of(name).startswith("s")) and run.restarts.kept.isdisjoint(turns)
     reason = reruns.judge(turns, name, is_refused=is_refused) if is_new else ""
     if not call_of(name) and (delegate := DELEGATE.get()) and delegate.is_confirmed:
         reason = reason or reruns.check_approved(turns, name)

@@ -175,6 +175,10 @@ class Reruns:
     def is_judged(self, rerun: Rerun) -> bool:
         return _JUDGED in self._current[rerun.agent]
 
+    def is_interrupted(self, agent: str) -> bool:
+        """Return whether the unfinished turn of an agent that starts now is a judged rerun."""
+        return _JUDGED in self._current[agent]
+
     def _first_change(self, agent: str) -> str:
         """Return the source of the first difference from the finished turns. Earlier releases recorded no facts."""
         known = self._finished[agent]

@@ -26,6 +26,7 @@ from amends.adk._history import (
     RECEIVED,
     REPEATED,
     STEP,
+    SUPPLIED,
     ancestors,
     descendants,
     text_of,
@@ -83,12 +84,18 @@ class Restarts:
         paths: By agent. An agent outside `sub_agents` is added when it runs, or from its events.
         received: The steps whose result has reached the user's code in an earlier run.
         kept: The sub-agents that this run has claimed with `keep`.
+        loaded: The ids of the events of earlier runs.
+        supplied: The agents that had a `SUPPLIED` event in an earlier run, or have such an agent below them.
+        sent: The events of stages under custom agents that this run has not matched with a turn or a request.
     """
 
     def __init__(self) -> None:
         self.paths: dict[str, Path] = {}
         self.received: set[str] = set()
         self.kept: set[str] = set()
+        self.loaded: set[str] = set()
+        self.supplied: set[str] = set()
+        self.sent: list[Event] = []
         self.inputs = Inputs()
         self.reruns = Reruns()
         self._dropped: dict[str, list[str]] = {}
@@ -118,6 +125,7 @@ class Restarts:
         """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
         self._steps, outer = steps, len(path_of(sequence)) - 1
         self.paths = {each.name: path_of(each)[outer:] for each in (sequence, *descendants(agents))}
+        self.loaded = {each.id for each in events}
         for position, event in enumerate(events):
             metadata = event.custom_metadata or {}
             self._dropped |= metadata.get(DROPPED, {})
@@ -151,10 +159,7 @@ class Restarts:
     def _track(self, event: Event, position: int, path: Path) -> None:
         """Count an event of an earlier run in the turns of the agents that lead to its author."""
         author, actions = event.author, event.actions
-        for name, digests in (event.custom_metadata or {}).get(INPUTS, {}).items():
-            self._turns.setdefault(name, {}).setdefault(self._ends[name], digests)
-        for name in custom_children(path) if STEP in (event.custom_metadata or {}) else ():
-            self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
+        self._load_turns(event, path)
         self.reruns.load(event)
         if dict(path).get(author):
             self.inputs.load(event)
@@ -173,6 +178,8 @@ class Restarts:
         if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
             below = {name for name, each in self.paths.items() if name != author and author in dict(each)}
             self._to_continue -= below
+            parents = {author, *below}
+            self.sent = [each for each in self.sent if parents.isdisjoint(self.custom_callers(each.author)[-1:])]
             for name in below:
                 del self._ends[name]
                 self._unfinished.pop(name, None)
@@ -181,6 +188,18 @@ class Restarts:
                 self.reruns.forget(name)
             for each in self._earlier.values():
                 each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
+
+    def _load_turns(self, event: Event, path: Path) -> None:
+        """Read what an event says about the inputs and the stages of the turns around it."""
+        metadata = event.custom_metadata or {}
+        for name, digests in metadata.get(INPUTS, {}).items():
+            self._turns.setdefault(name, {}).setdefault(self._ends[name], digests)
+        if STEP in metadata and (children := custom_children(path)):
+            self.sent.append(event)
+            for name in children:
+                self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
+        if SUPPLIED in metadata:
+            self.supplied.update(dict(path))
 
     def close(self, event: Event | None) -> tuple[list[str], str]:
         """Settle the choices that no resume repeats after this event. None stands for the commit.
@@ -231,6 +250,8 @@ class Restarts:
 
     def take_turn(self, agent: str, number: int) -> None:
         """Remove a recorded turn, so that no later one matches it."""
+        taken = {each.id for each in self.stages_in(agent, number)}
+        self.sent = [each for each in self.sent if each.id not in taken]
         del self._turns[agent][number + self._entries[agent]]
 
     def pass_turns(self, agent: str, count: int) -> None:

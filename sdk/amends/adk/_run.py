@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from amends._client.effect import describe
-from amends.adk._history import STATE_KEYS, text_of
+from amends.adk._history import REMARKS, STATE_KEYS, text_of
 from amends.adk._restarts import Restarts
 from amends.adk._resume import Progress
 from amends.adk._steps import call_digest
@@ -59,6 +59,12 @@ class Turn:
     """Its latest request to the model. The callbacks change it in place."""
     prompt: list[str] | None = None
     """The texts of its first request before the callbacks, until the response."""
+    texts: list[str] = field(default_factory=list[str])
+    """The texts of `request` before the callbacks."""
+    is_supplied: bool = False
+    """See `SUPPLIED`."""
+    remarks: list[str] = field(default_factory=list[str])
+    """The ids of its events that have only text."""
     ended: bool = False
 
 
@@ -171,6 +177,9 @@ class Run:
             text = text.replace(secret, "***")
         return text
 
+    def turn_of(self, context: Context) -> Turn | None:
+        return self.turns.get((context.invocation_id, context.branch, context.agent_name))
+
     def delegate_of(self, session: Session) -> Delegate | None:
         return None if session is self.ctx.session else DELEGATE.get()
 
@@ -237,15 +246,17 @@ def written(arguments: dict[str, Any], context: Context) -> dict[str, Any]:
 
 def calls_in_turn(context: Context) -> frozenset[str]:
     """Return the digests of the calls that a running tool's agent has made since it last answered or ended."""
-    calls = {identify(context)}
+    calls, remarks = {identify(context)}, set[str]()
     for event in reversed(context.session.events):
         if (event.invocation_id, event.author, event.branch) == (
             context.invocation_id,
             context.agent_name,
             context.branch,
         ):
-            if event.actions.end_of_agent or (text_of(event) and not event.get_function_calls()):
+            is_answer = text_of(event) and not event.get_function_calls() and event.id not in remarks
+            if event.actions.end_of_agent or is_answer:
                 break
+            remarks.update((event.custom_metadata or {}).get(REMARKS, ()))
             calls |= {call_digest(event.id, each.id) for each in event.get_function_calls()}
     return frozenset(calls)
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache
-from itertools import count, takewhile
+from itertools import count, dropwhile, takewhile
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.base_agent import BaseAgent
@@ -20,11 +21,11 @@ from amends._client.step_requests import DeferOptions
 from amends._definition.payloads import from_message
 from amends.adk._agents import new_event
 from amends.adk._arguments import InvalidInputError
-from amends.adk._history import CONFIRMATION, READ, STEP
+from amends.adk._history import CONFIRMATION, STEP, writes
 from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._own_steps import open_turns
-from amends.adk._reruns import CODE, SAME_ITEMS, fact
+from amends.adk._reruns import ADVICE, CODE, SAME_ITEMS, fact
 from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
 from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
@@ -40,7 +41,9 @@ if TYPE_CHECKING:
     from amends._client.open_saga import OpenSaga
     from amends._definition.methods import MethodLike
 
+_Changes = list[tuple[object, object]]
 FOLLOW_UP_WAIT = timedelta(minutes=1)
+_DIGITS = re.compile(r"\d+")
 _FOLLOW_UP_OPTIONS = {"lookup", *DeferOptions.__optional_keys__}
 
 
@@ -103,7 +106,7 @@ class SagaStage(BaseAgent):
         try:
             await _load_follow_ups(run)
             request = self._request(run, ctx)
-            if await self._is_repeat(run, ctx, request):
+            if await (self._was_sent if run.is_decided else self._is_repeat)(run, ctx, request):
                 return
             self._check_replay(run, ctx, request)
             ready = self._confirmed(run, ctx, request)
@@ -118,18 +121,45 @@ class SagaStage(BaseAgent):
 
     _run_live_impl = _run_async_impl
 
-    async def differences(self, run: Run, ctx: InvocationContext, earlier: Event) -> list[tuple[object, object]]:
-        """Compare the request with that of a finished run of this stage, unless it now reads other state."""
-        metadata = earlier.custom_metadata or {}
-        if self.request is None:
+    async def differences(self, run: Run, ctx: InvocationContext, earlier: Event) -> _Changes | None:
+        """Compare the request with that of a finished run of this stage. Return None if it cannot be built."""
+        events = [each for each in run.history.events() if each.id not in run.restarts.loaded]
+        if self.request is None and not any(writes(each, self.input_key) for each in events):
             return []
+        return await self._compare(run, ctx, earlier, {each.id for each in events})
+
+    async def _compare(self, run: Run, ctx: InvocationContext, earlier: Event, kept: set[str]) -> _Changes | None:
+        """Compare on the state that `earlier` saw, changed only by the custom callers and the `kept` events."""
+        step, callers = (earlier.custom_metadata or {})[STEP], run.restarts.custom_callers(self.name)
         if run.is_decided:
-            await _load_follow_up(run, metadata[STEP])
-        with suppress(Exception):  # It may need what an earlier agent of its turn has written.
-            request = self._request(run, ctx)
-            if _read(request) == metadata.get(READ):
-                return run.steps.differences(request, metadata[STEP], lambda: self._request(run, ctx).build())
-        return []
+            await _load_follow_up(run, step)
+        later = dropwhile(lambda each: each.id != earlier.id, run.history.events())
+        past = _without(run, {each.id for each in later if each.author not in callers} - kept)
+        ctx = ctx.model_copy(update={"session": past.ctx.session})
+        with suppress(Exception):
+            return run.steps.differences(self._request(past, ctx), step, lambda: self._request(past, ctx).build())
+        return None
+
+    async def _was_sent(self, run: Run, ctx: InvocationContext, request: Request) -> bool:
+        """Return whether an earlier run has sent this request after the outcome. The stage then has no event.
+
+        Raises:
+            AmendsError: The request may be a sent one with another draft or time.
+        """
+        sent = [each for each in run.restarts.sent if each.author == self.name and not request.delegated]
+        again = cache(lambda: self._request(run, ctx).build())
+        for each in sent:
+            await _load_follow_up(run, step := (each.custom_metadata or {})[STEP])
+            if not run.steps.differences(request, step, again):
+                run.restarts.sent.remove(each)
+                cancel_turn(run, self.name)
+                return True
+        for each in sent:
+            changes = await self._compare(run, ctx, each, set())
+            if all(_DIGITS.sub("", str(old)) == _DIGITS.sub("", str(new)) for old, new in changes or ()):
+                problem = "only digits differ from" if changes else "its request may repeat"
+                raise AmendsError(f"{self.name} started again, and {problem} a request that it has sent: {ADVICE}")
+        return False
 
     def _check_replay(self, run: Run, ctx: InvocationContext, request: Request) -> None:
         """Refuse to send a recorded request in place of another item's."""
@@ -190,8 +220,7 @@ class SagaStage(BaseAgent):
             ctx.set_agent_state(self.name, end_of_agent=True)
         state = output_delta(self.output_key, result, ctx.session.state) if self.output_key else {}
         actions = EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None)
-        read = {READ: _read(request)} if run.restarts.custom_callers(self.name) else {}
-        return new_event(ctx, actions, custom_metadata={STEP: result.step, **read})
+        return new_event(ctx, actions, custom_metadata={STEP: result.step})
 
     def _request(self, run: Run, ctx: InvocationContext) -> Request:
         state, delegate = FreshState(run, ctx, self), run.delegate_of(ctx.session)
@@ -245,8 +274,18 @@ class SagaStage(BaseAgent):
                     )
 
 
-def _read(request: Request) -> str:
-    return digest(canonical(request.written))[:8]
+def _without(run: Run, dropped: set[str]) -> Run:
+    """Return a run on a copy of the session that lacks these events and their state changes."""
+    session = run.ctx.session
+    events = [each for each in session.events if each.id not in dropped]
+    before = {key: value for each in events for key, value in each.actions.state_delta.items()}
+    changed = {key for each in session.events if each.id in dropped for key in each.actions.state_delta}
+    state = {key: value for key, value in session.state.items() if key not in changed}
+    state |= {key: before[key] for key in changed & before.keys()}
+    session = session.model_copy(update={"events": events, "state": state})
+    whole = replace(run.whole, session=session)
+    history = replace(run.history, session=session) if run.is_decided else whole
+    return replace(run, ctx=run.ctx.model_copy(update={"session": session}), history=history, whole=whole)
 
 
 def _open_follow_up(run: Run, saga_id: str) -> OpenSaga:

@@ -14,6 +14,7 @@ import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from amends._client.arguments import pack
@@ -23,6 +24,7 @@ from amends._definition.descriptors import step_options
 from amends._definition.functions import FunctionStep
 from amends._payload_marks import attach, detach, table_in_any
 from amends.adk._arguments import Arguments
+from amends.adk._messages import leaves
 from amends.adk._values import canonical
 from amends.errors import AmendsError, DefinitionError, StepRejected
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
@@ -117,6 +119,8 @@ class Request:
     """A tool's arguments after the callbacks."""
     turn: frozenset[str] = frozenset()
     """The digests of the calls in the same turn of the agent."""
+    has_callbacks: bool = False
+    """Whether a callback or a plugin can change a tool's arguments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +152,8 @@ class Steps:
         """The steps of the stages after the outcome, by the id of their saga."""
         self.read_only: set[str] = set()
         """The steps without an effect that tools and stages have added in this run."""
+        self._changed: set[str] = set()
+        """The steps of this run whose arguments a callback has changed."""
         self._counts: Counter[tuple[str, str]] = Counter()
 
     def number(self, request: Request) -> int:
@@ -174,7 +180,7 @@ class Steps:
             if name.startswith(prefix) and name.endswith(ending):
                 return Result(name, await self._send(request, name))
         is_as_written = not request.repeatable and request.final == request.written
-        if is_as_written and (result := await self._repeat(request, lambda name: name[-15:-7] == first)):
+        if is_as_written and (result := await self._repeat(request, partial(self._ran_as_written, request))):
             return result
         message = request.build()
         value = _value(request, message)
@@ -192,9 +198,18 @@ class Steps:
         if not is_approved:
             return None
         self._requests[name := prefix + value + ending] = pack(message, "request")
+        self._changed |= {name} if request.final != request.written else set()
         if request.action.options.get("read_only"):
             self.read_only.add(name)
         return Result(name, await self._send(request, name))
+
+    def _ran_as_written(self, request: Request, name: str) -> bool:
+        """Return whether a step had the same arguments from the model, and no callback has changed them."""
+        if name[-15:-7] != self._written(request) or name in self._changed:
+            return False
+        if name not in self.inherited or not request.has_callbacks:
+            return True
+        return not self.differences(request, name, lambda: request.action.arguments.parse(request.final))
 
     def find_equal(self, request: Request, names: list[str]) -> str:
         """Return the first of these steps that has an equal request and was not rejected, or ""."""
@@ -276,11 +291,10 @@ class Steps:
 
     def differences(self, request: Request, name: str, again: Callable[[], Message]) -> list[tuple[object, object]]:
         """Return the old and new value of each field in which a step differs. `again` exposes generated values."""
-        old, new = self._recorded(request, name), request.build()
-        changed = [each.name for each in new.DESCRIPTOR.fields if getattr(old, each.name) != getattr(new, each.name)]
-        second = again() if changed else new
-        values = ((getattr(old, each), getattr(new, each), getattr(second, each)) for each in changed)
-        return [(before, value) for before, value, repeated in values if value == repeated]
+        old, new = leaves(self._recorded(request, name)), leaves(request.build())
+        changed = [path for path in old | new if old.get(path) != new.get(path)]
+        second = leaves(again()) if changed else new
+        return [(old.get(path), new.get(path)) for path in changed if new.get(path) == second.get(path)]
 
     async def reuse(self, request: Request, name: str) -> Result:
         return Result(name, await self._send(request, name), repeated=True)

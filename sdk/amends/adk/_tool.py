@@ -15,7 +15,7 @@ from amends.adk._history import tool_calls
 from amends.adk._outputs import output_delta
 from amends.adk._run import calls_in_turn, current_run, identify, written
 from amends.adk._steps import Action, Request, slug
-from amends.adk._turns import reuse_step
+from amends.adk._turns import has_plugins, reuse_step
 from amends.adk._values import to_json
 from amends.errors import AmendsError, StepRejected
 from amends.results import SagaFailure
@@ -103,6 +103,7 @@ class SagaTool(BaseTool):
 
     async def run_async(self, *, args: dict[str, Any], tool_context: ToolContext) -> Any:
         run, confirmation = current_run(), tool_context.tool_confirmation
+        turn = run.turn_of(tool_context)
         request = Request(
             self.action,
             tool_context.agent_name,
@@ -113,7 +114,10 @@ class SagaTool(BaseTool):
             delegated=run.delegate_of(tool_context.session) is not None,
             final=args,
             turn=calls_in_turn(tool_context),
+            has_callbacks=has_plugins(run) or bool(turn and getattr(turn.agent, "before_tool_callback", None)),
         )
+        if turn and args != request.written:
+            turn.is_supplied = True
         try:
             _ = run.saga
             if confirmation and not confirmation.confirmed:

@@ -6,7 +6,6 @@ which, the turn runs as a rerun, and `Reruns` judges it by the facts that this m
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -38,8 +37,6 @@ if TYPE_CHECKING:
     from amends.adk._run import Run, Turn
     from amends.adk._steps import Request, Result
 
-_DIGITS = re.compile(r"\d+")
-
 
 async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tuple[bool, str]:
     """Pass the finished turns before the one that starts now.
@@ -50,7 +47,7 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
     if not (callers := restarts.custom_callers(name)):
         return False, ""
-    given = await restarts.inputs.take(agent, callers, ctx)
+    given = restarts.inputs.take(agent, callers, run.ctx.session)
     if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
         return False, ""
     reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
@@ -67,23 +64,29 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
 
 async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input) -> tuple[bool, str]:
     """Skip a turn if a finished one had its input and its requests. No rerun is possible, because nothing is undone."""
-    name, restarts, reason = agent.name, run.restarts, ""
+    name, restarts = agent.name, run.restarts
     turns, finished = restarts.turns_of(name)
-    for number in [number for number, each in turns.items() if number < finished and given.fits(each)]:
-        if not (changes := await _differences(run, agent, ctx, number)):
+    fitting = [number for number, each in turns.items() if given.fits(each)]
+    is_known = len(fitting) == 1 and (run.is_strict or (len(turns) == 1 and restarts.is_on_the_way(name)))
+    for number in (each for each in fitting if each < finished):
+        is_equal = await _has_equal_requests(run, agent, ctx, number)
+        if is_equal is not False and _was_supplied(run, agent) and not is_known:
+            return False, f"{name} started again, and its input does not show whether its turn is finished: {ADVICE}"
+        if is_equal:
             restarts.take_turn(name, number)
             return True, ""
-        if all(_DIGITS.sub("", str(old)) == _DIGITS.sub("", str(new)) for old, new in changes):  # It may be a time.
-            reason = f"{name} started again, and only digits differ from a request that it has sent: {SAME_ITEMS}"
+    if name in run.progress.states and fitting and fitting[-1] >= finished:  # ADK continues that turn.
+        restarts.take_turn(name, fitting[-1])
     _forget_ends(run, agent)
-    return False, reason
+    return False, ""
 
 
-async def _differences(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[tuple[object, object]]:
-    """Compare the requests that an agent's stages would make with those of a finished turn."""
+async def _has_equal_requests(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool | None:
+    """Compare the requests that an agent's stages would make with those of a finished turn. None means unknown."""
     events = {each.author: each for each in reversed(run.restarts.stages_in(agent.name, number))}
     stages: list[Any] = [each for each in descendants([agent]) if each.name in events and hasattr(each, "action")]
-    return [change for each in stages for change in await each.differences(run, ctx, events[each.name])]
+    changes = [await each.differences(run, ctx, events[each.name]) for each in stages]
+    return False if any(changes) else None if None in changes else True
 
 
 async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input, parent: str) -> tuple[bool, str]:
@@ -98,9 +101,10 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
     if number is None:
         return False, f"{parent} started again and gave {name} other input than in its finished turns: {ADVICE}"
     if is_certain and number < finished:
-        if await _differences(run, agent, ctx, number):
-            return False, f"{parent} started again, and {name} has other requests than its finished turn: {SAME_ITEMS}"
-        _skip(run, agent, given, number)
+        if not (is_equal := await _has_equal_requests(run, agent, ctx, number)):
+            problem = "cannot compare its requests with" if is_equal is None else "has other requests than"
+            return False, f"{parent} started again, and {name} {problem} its finished turn: {SAME_ITEMS}"
+        _skip(run, agent, number)
         return True, ""
     turns = restarts.turns_of(name)[0]
     if name not in restarts.kept and any(given.fits_without_instruction(turns.get(each)) for each in range(finished)):
@@ -119,8 +123,8 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
     return False, ""
 
 
-def _skip(run: Run, agent: BaseAgent, given: Input, number: int) -> None:
-    if _may_hide_input(run, agent, given):
+def _skip(run: Run, agent: BaseAgent, number: int) -> None:
+    if _was_supplied(run, agent):
         run.restarts.reruns.skip_unchecked(agent.name)
     run.restarts.pass_turns(agent.name, number)
     run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)
@@ -172,7 +176,10 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
     equal = [number for number in range(finished + 1) if turns.get(number) == given.whole]
     fitting = [number for number in range(finished + 1) if given.fits(turns.get(number))]
     if run.is_strict and not is_kept and fitting:  # The caller has declared that the code starts from the top.
-        return fitting[0], True
+        is_ambiguous = len(fitting) > 1 or (len(turns) == 1 and restarts.reruns.has_steps(name))
+        is_unfinished = is_waiting or is_on_the_way or name in run.progress.states
+        is_checked = is_ambiguous and not is_unfinished and _was_supplied(run, agent)
+        return fitting[0], not (is_checked or restarts.reruns.is_interrupted(name))
     if is_waiting and finished in equal:
         return finished, len(equal) == 1
     if equal:
@@ -185,29 +192,38 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
         return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
     is_distinct = len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1
     # Distinct inputs may only count the items. After a rerun, a later agent may read what that has written.
-    is_distinct = is_distinct and not (_may_hide_input(run, agent, given) or restarts.reruns.left)
+    is_distinct = is_distinct and not (_may_hide_input(run, agent) or restarts.reruns.left)
     is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or (is_on_the_way and _is_fixed(run, agent)))
     return number, number == finished or is_only
 
 
-def _has_plugins(run: Run) -> bool:
+def has_plugins(run: Run) -> bool:
     return len(run.ctx.plugin_manager.plugins) > 1  # One is the sequence's own.
 
 
-def _may_hide_input(run: Run, agent: BaseAgent, given: Input) -> bool:
+def _builds_input(agent: BaseAgent) -> bool:
+    return is_custom(agent) or callable(getattr(agent, "instruction", None))
+
+
+def _was_supplied(run: Run, agent: BaseAgent) -> bool:
+    """Return whether code has given a recorded turn something that its input does not show. Logging gives nothing."""
+    return agent.name in run.restarts.supplied or any(map(_builds_input, descendants([agent])))
+
+
+def _may_hide_input(run: Run, agent: BaseAgent) -> bool:
     """Return whether code can give a turn an item that its input and its stages' requests do not show."""
 
     def has_code(each: BaseAgent) -> bool:
         tools: list[object] = getattr(each, "tools", [])
         callbacks = (value for name, value in each if name.endswith("_callback"))
-        return is_custom(each) or any(callbacks) or not all(hasattr(tool, "action") for tool in tools)
+        return _builds_input(each) or any(callbacks) or not all(hasattr(tool, "action") for tool in tools)
 
-    return not given.is_exact or _has_plugins(run) or any(map(has_code, descendants([agent])))
+    return has_plugins(run) or any(map(has_code, descendants([agent])))
 
 
 def _is_fixed(run: Run, agent: BaseAgent) -> bool:
     """Return whether an agent is only a model with a constant instruction, so that no code can give it an item."""
-    if not isinstance(agent, LlmAgent) or dict(agent)["tools"] or agent.sub_agents or _has_plugins(run):
+    if not isinstance(agent, LlmAgent) or dict(agent)["tools"] or agent.sub_agents or has_plugins(run):
         return False
     callbacks = (value for name, value in agent if name.endswith("_callback"))
     return not (any(callbacks) or callable(agent.instruction))
@@ -316,7 +332,7 @@ def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) 
         added = [each.removeprefix(text) if each.startswith(text) else each.removesuffix(text) for each in added]
     # A template counts only for a parent's state. Other keys may hold what the agent's earlier turns have written.
     instruction = getattr(agent, "instruction", "")
-    is_built = callable(instruction) or agent.before_agent_callback or _has_plugins(run)
+    is_built = callable(instruction) or agent.before_agent_callback or has_plugins(run)
     is_built = is_built or any(f"{{{key}" in str(instruction) for key in run.restarts.inputs.earlier_keys())
     return [each.strip() for each in (*before[: bool(is_built)], *added)]
 

@@ -16,7 +16,9 @@ from google.genai import types
 
 from amends.adk._history import (
     CREDENTIAL,
+    REMARKS,
     STEP,
+    SUPPLIED,
     TEMPORARY,
     Link,
     ancestors,
@@ -111,16 +113,16 @@ class Watcher(BasePlugin):
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
-            turn = run.turns.get((callback_context.invocation_id, callback_context.branch, callback_context.agent_name))
-            if turn and open_turns(run):
-                turn.request, turn.prompt = llm_request, None if turn.worked else texts_in(llm_request)
+            if (turn := run.turn_of(callback_context)) and (open_turns(run) or run.is_decided):
+                turn.request, turn.texts = llm_request, texts_in(llm_request)
+                turn.prompt = None if turn.worked else turn.texts
             _note_work(run, callback_context)
             model_called()
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
         """Note a partial response here too, because the session does not keep a sub-agent's partial events."""
-        key = (callback_context.invocation_id, callback_context.branch, callback_context.agent_name)
-        if (run := CURRENT.get()) and (turn := run.turns.get(key)):
+        if (run := CURRENT.get()) and (turn := run.turn_of(callback_context)):
+            turn.is_supplied |= turn.request is not None and texts_in(turn.request) != turn.texts
             turn.streaming = bool(llm_response.partial)
             note_response(run, turn, llm_response)
             reuse_answers(run, turn, llm_response)
@@ -132,6 +134,8 @@ class Watcher(BasePlugin):
         confirmation = tool_context.tool_confirmation
         if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
             await run.fail(declined(tool.name))
+        if (turn := run.turn_of(tool_context)) and not isinstance(tool, SagaTool):
+            turn.is_supplied |= tool.name not in ("exit_loop", "transfer_to_agent")
         is_plain = not isinstance(tool, AgentTool | RecordedTool)
         if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
             run.restarts.reruns.plain_calls.add(tool_context.function_call_id)
@@ -183,6 +187,7 @@ def observe(run: Run, event: Event) -> str:
     turn = run.turns.get((event.invocation_id, event.branch, event.author))
     if turn is not None:
         turn.seen = True
+        _mark(run, turn, event)
     if turn is not None and event.content:
         turn.skipped |= event.actions is turn.context.actions
         turn.streaming = bool(event.partial)
@@ -203,6 +208,19 @@ def observe(run: Run, event: Event) -> str:
         if running and others & acted:
             return f"{event.author} escalated, which cancels {min(running)} before it has finished"
     return ""
+
+
+def _mark(run: Run, turn: Turn, event: Event) -> None:
+    """Store in an event what later calls and runs must know about its turn."""
+    if event.partial:
+        return
+    turn.is_supplied |= event.actions is turn.context.actions and bool(event.actions.state_delta)
+    if turn.is_supplied and run.restarts.custom_callers(event.author):
+        event.custom_metadata = {**(event.custom_metadata or {}), SUPPLIED: True}
+    if not event.get_function_calls():
+        turn.remarks += [event.id] if text_of(event) else []
+    elif turn.remarks:
+        event.custom_metadata = {**(event.custom_metadata or {}), REMARKS: list(turn.remarks)}
 
 
 def observe_delegated(run: Run, event: Event) -> str:
