@@ -6,6 +6,7 @@ from tests.agents.world import replay_command, run_seed
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, 80, 20))
 def test_generated_agent_trees_tell_the_truth(first):
     worlds = {seed: run_seed(seed) for seed in range(first, first + 20)}
