@@ -8,6 +8,7 @@ from subprocess import PIPE
 
 import grpc
 import pytest
+from google.protobuf.empty_pb2 import Empty
 
 from amends import Committed, CoordinatorError, CoordinatorUnavailableError, SagaClient
 from amends._client.transport import Timeouts, Transport
@@ -129,5 +130,5 @@ async def test_cancellation_that_grpc_swallows_is_raised(client):
 
     transport = Transport(client.target, Timeouts())
     with pytest.raises(asyncio.CancelledError):
-        await asyncio.create_task(transport.call(rpc, None))
+        await asyncio.create_task(transport.call(rpc, Empty()))
     await transport.close()
