@@ -57,7 +57,7 @@ class Committed(Generic[Out_co]):
     failed_steps: tuple[str, ...] = ()
     """The best-effort steps that failed. `SagaHandle.get` returns their errors. Empty if `purged`."""
     unproven: bool = field(default=False, compare=False)
-    """Whether this outcome rests on an assumption that no participant confirmed. A step may have run twice.
+    """Whether this outcome rests on an assumption. A step may have run twice, or a resumed run left one unclaimed.
 
     `==` and `hash` ignore it.
     """

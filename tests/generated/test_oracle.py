@@ -110,11 +110,13 @@ def test_effect_that_never_began_needs_no_operator(interrupt, history, expected)
     assert rules((Step("a", "effect"),), summary, history, saga={"runs": (Run(interrupt=interrupt),)}) == expected
 
 
-@pytest.mark.parametrize(("resume", "expected"), [("rerun", ["effect-left"]), (True, [])])
-def test_rerun_commits_only_its_own_steps(resume, expected):
+@pytest.mark.parametrize("resume", ["rerun", True])
+@pytest.mark.parametrize("unproven", [False, True])
+def test_only_an_unproven_commit_of_a_plain_resume_has_unclaimed_steps(resume, unproven):
     saga = {"runs": (Run(interrupt="kill"), Run(resume, skips=("a",)))}
     told = {"attempted": {"a", "b"}, "requested": {0: {"a"}, 1: {"b"}}, "committers": {1}}
-    assert rules((A, B), COMMITTED, "+a +b", saga=saga, **told) == expected
+    found = rules((A, B), COMMITTED._replace(unproven=unproven), "+a +b", saga=saga, **told)
+    assert ("effect-left" not in found) == (not found) == (resume is True and unproven)
 
 
 @pytest.mark.parametrize(("told", "expected"), [(True, []), (False, ["duplicated"])])

@@ -78,7 +78,7 @@ def apply_request(draft: Draft, request: ClientRequest) -> None:
         case Report():
             _report(draft, request)
         case Commit():
-            _commit(draft, request.steps)
+            _commit(draft, request)
         case KeepAlive():
             pass
     restart_idle_timeout(draft)
@@ -279,8 +279,8 @@ def _identity(step: AddedStep) -> tuple[object, ...]:
     return step.name, step.role, call.method, plan.participant, call.comparable(request)
 
 
-def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
-    plan = _plan(draft)
+def _commit(draft: Draft, request: Commit) -> None:
+    plan, steps = _plan(draft), request.steps
     accepted = [_identity(plan.added[step.name]) for step in plan.commit_steps]
     if _session(draft).committing and accepted == [_identity(step) for step in steps]:
         return
@@ -299,7 +299,7 @@ def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
         _append(draft, step)
     rejected_count = sum(action.state is IntentState.REJECTED for action in draft.actions)
     session = replace(_session(draft), committing=True, rejected_count=rejected_count)
-    draft.change(client=session, point_of_no_return_passed=True)
+    draft.change(client=session, point_of_no_return_passed=True, unproven=draft.saga.unproven or request.unproven)
 
 
 def _open_late_report(draft: Draft) -> DeadLetter | None:

@@ -25,6 +25,8 @@ class Claims:
         """Called with each step before its request is sent. It raises to refuse the step."""
         self.recorder: Callable[[str], Awaitable[None]] | None = None
         """Awaited with each step that has succeeded, before the code that requested it continues."""
+        self.is_assumed = False
+        """Whether a claim is only an assumption, which makes a commit unproven."""
         self._claimed: set[str] = set()
         self._unseen: dict[str, None] = {}
         self._running: Counter[str] = Counter()

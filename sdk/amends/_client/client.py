@@ -238,7 +238,7 @@ class SagaClient:
             metadata: As for `start`.
             resume: Take over the saga if it exists. Finished steps then return their recorded results. "rerun" is for
                 code that starts from the top: its commit rolls back if an earlier run left a step that this run never
-                requested. True is for code that continues midway: it commits such steps and logs a warning.
+                requested. True is for code that continues midway: it commits such steps as `unproven`.
             compensation_failure_policy: Default: `CONTINUE`.
 
         Raises:

@@ -211,6 +211,7 @@ class DrivenSaga(SagaReferences, ABC):
             )
         self._claims.claim(step.name for step in request.message.steps)
         unclaimed = await self._check_unclaimed()
+        request.message.unproven = bool(unclaimed) or self._claims.is_assumed
         try:
             saga = (
                 await session.send(session.rpcs.CommitSaga, request.message, "committing", request.descriptors)

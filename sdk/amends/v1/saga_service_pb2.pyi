@@ -1246,10 +1246,15 @@ class CommitSagaRequest(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     DESCRIPTORS_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
+    UNPROVEN_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
     """Number of the driver. Required."""
+    unproven: _builtins.bool
+    """Marks the saga `unproven`, because the client only assumes that the saga has the intended steps. Only the request
+    that passes the point of no return counts. Default: false.
+    """
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[_saga_definition_pb2.Step]:
         """At most one pivot, followed by retriable steps, at most 64 in all. They are written as in a definition, with their
@@ -1272,10 +1277,11 @@ class CommitSagaRequest(_message.Message):
         steps: _abc.Iterable[_saga_definition_pb2.Step] | None = ...,
         descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
         wait_timeout: _duration_pb2.Duration | None = ...,
+        unproven: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "driver", b"driver", "saga_id", b"saga_id", "steps", b"steps", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "driver", b"driver", "saga_id", b"saga_id", "steps", b"steps", "unproven", b"unproven", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -147,7 +147,7 @@ def _client_moves(scenario, state):
     yield 1, ClientRequested(state.at, Resume("second")), 0
     for driver in range(1, saga.client.driver + 1):
         request_id = f"r{driver}" * scenario.request_ids
-        requests = [(0, Commit(driver)), (0, Commit(driver, COMMIT_STEPS))]
+        requests = [(0, Commit(driver)), (0, Commit(driver, COMMIT_STEPS)), (1, Commit(driver, unproven=True))]
         for number, letter in enumerate(scenario.shape[: len(saga.plan.added) + 1]):
             name, (role, plan) = f"s{number}", STEPS[letter]
             added = AddedStep(name=name, role=role, template=saga_of(plan).plan, effect_timeout_us=EFFECT_US)
@@ -249,6 +249,12 @@ def saga_violations(before, after, event):
         yield "S10: a closed saga accepted a step or a commit"
     if commits and not all(_is_settled(saga, name) for name in before.plan.added):
         yield "S3: a commit was accepted with an open step"
+    if (
+        isinstance(request, Commit)
+        and not saga.failure
+        and saga.unproven != (before.unproven or (commits and request.unproven))
+    ):
+        yield "S3: the accepted commit alone declares an assumption"
     if saga.state == "COMMITTED" and not (
         saga.client.committing and all(_is_settled(saga, name) for name in saga.plan.added)
     ):

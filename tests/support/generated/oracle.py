@@ -273,9 +273,11 @@ class Oracle:
                 yield "failed-without-cause", f"a client was told that step {name} was rejected"
 
     def _check_rerun(self):
-        """The commit of a rerun includes no step that the run did not request or keep."""
+        """Only an unproven commit with `resume=True` includes a step that its run did not request or keep."""
         evidence = self._evidence
-        if self._committed and all(self._saga.runs[number].resume == "rerun" for number in evidence.committers):
+        runs = [self._saga.runs[number] for number in evidence.committers] if self._saga.runs else []
+        is_proven = not (self._summary.unproven or any(run.attach for run in runs))
+        if self._committed and (is_proven or all(run.resume == "rerun" for run in runs)):
             live = {name for name, rows in self._rows.items() if live_tickets(rows)}
             if self._saga.runs and not any(live <= evidence.requested[number] for number in evidence.committers):
                 yield "effect-left", f"no run that committed had requested all of {sorted(live)}"
@@ -377,12 +379,17 @@ class Oracle:
             elif step and letter.reason == "OUTCOME_UNKNOWN" and not (self._rows[letter.step] or causes.can_hide(step)):
                 yield "letter-for-nothing", f"step {letter.step} never began, but it needed an operator"
 
+    def _may_leave_unclaimed(self, number):
+        run, abandons = self._saga.runs[number], any(step.caller == "abandons" for step in self._saga.steps)
+        return run.resume != "rerun" and (run.skips != run.keeps or abandons)
+
     def _check_unproven(self):
-        """`unproven` needs an unknown outcome at a step without a barrier, so that it cannot excuse everything."""
+        """`unproven` needs an unclaimed step or an unknown outcome without a barrier, or it would excuse anything."""
         steps = [step for step in self._saga.steps if step.form not in READ_FORMS]
         causes = self._causes
         weak = [s for s in steps if not causes.is_exact(s) or s.form == "effect" or s.window_s or s.settle_delay_s]
-        if self._summary.unproven and not (self._evidence.pause or any(map(causes.can_be_unknown, weak))):
+        is_assumed = any(self._may_leave_unclaimed(number) for number in self._evidence.committers)
+        if self._summary.unproven and not (is_assumed or self._evidence.pause or any(map(causes.can_be_unknown, weak))):
             yield "unproven-without-cause", "every call had a definite outcome or a barrier"
 
 

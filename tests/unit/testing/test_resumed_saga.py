@@ -69,11 +69,12 @@ async def test_rerun_commits_once_each_step_with_an_effect_is_claimed(client, st
         with pytest.raises(amends.DefinitionError, match="got a list"):
             saga.keep(["cup"])
     assert (saga.outcome, store.log) == (Committed("s", None), ["quote", "tea", "cup"])
+    assert not saga.outcome.unproven
     with pytest.raises(amends.InvalidRequestError, match="rerun"):
         client.open("s", resume="re-run")
 
 
-def test_plain_resume_commits_and_warns(caplog):
+def test_plain_resume_with_an_unclaimed_step_commits_as_unproven(caplog):
     @rehearsed
     async def scenario(client, store):
         await first_run(client, "tea", "cup", "lid")
@@ -84,6 +85,7 @@ def test_plain_resume_commits_and_warns(caplog):
                 saga.keep("lid")
             (record,) = [each for each in caplog.records if each.name == "amends.client"]
             assert "never requested or awaited: tea, cup;" in record.getMessage()
+            assert (saga.outcome.unproven, (await client.get("s")).unproven) == (True, True)
         assert store.names("s") == ["cup", "lid", "pot", "tea"]
 
     scenario()

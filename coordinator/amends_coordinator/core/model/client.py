@@ -229,6 +229,8 @@ class Commit(Struct, frozen=True):
 
     driver: int
     steps: tuple[AddedStep, ...] = ()
+    unproven: bool = False
+    """Whether the client only assumes that the saga has the intended steps."""
 
 
 ClientRequest: TypeAlias = Resume | KeepAlive | AddStep | Report | Commit

@@ -293,7 +293,7 @@ class ClientDrivenService:
             requested = RequestedSteps(StepRole.COMMIT, request.steps)
             steps = await self._templates.steps(requested, _descriptors(request, context))
             del requested
-        commit = [Commit(request.driver, steps)]
+        commit = [Commit(request.driver, steps, request.unproven)]
         del request, steps  # as in `ExecuteStep`
         stored = await self._sagas.submit_and_wait(
             saga_id,
