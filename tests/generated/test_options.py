@@ -60,6 +60,10 @@ EXEMPT = {
             "FunctionStep.__init__",
         ),
     ),
+    "they are aliases, which tests/unit/testing/test_vocabulary.py compares with the current names": (
+        *(f"OpenSaga.{each}(undo{option})" for each in ("call", "effect") for option in ("", "_timeout", "_retry")),
+        *(f"SagaClient.{each}(timeout)" for each in ("run", "open", "attach")),
+    ),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
 }
@@ -176,7 +180,7 @@ def required_options():
     exempt = {label for labels in EXEMPT.values() for label in labels}
     found = public_options()
     assert exempt <= found, "these exemptions name nothing"
-    return {label for label in found if label.partition("(")[0] not in exempt}
+    return {label for label in found - exempt if label.partition("(")[0] not in exempt}
 
 
 @pytest.mark.slow
@@ -208,5 +212,5 @@ def test_new_option_becomes_required(monkeypatch):
     monkeypatch.setattr(amends.Saga, "sleep", sleep, raising=False)
     added = {"", "(name)", "(until)", "(unit)", "(unit=s)", "(unit=ms)"}
     assert required_options() - before == {f"Saga.sleep{each}" for each in added}
-    assert {"OpenSaga.call(undo_retry)", "SagaClient.open(resume=rerun)", "Retry.maximum_attempts"} <= before
+    assert {"OpenSaga.call(compensation_retry)", "SagaClient.open(resume=rerun)", "Retry.maximum_attempts"} <= before
     assert {"Saga.for_each(kind=retriable)", "PlaceHold(scope=SCOPE_DEFINITION)", "OnUnknown.PARK"} <= before

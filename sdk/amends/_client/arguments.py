@@ -13,10 +13,11 @@ from opentelemetry import baggage
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._formats import parse_enum
-from amends.errors import FieldFault, InvalidRequestError
+from amends.errors import DefinitionError, FieldFault, InvalidRequestError
 from amends.v1.saga_pb2 import Saga
 
 Request = TypeVar("Request", bound=Message)
+T = TypeVar("T")
 
 MAX_BAGGAGE_BYTES = 4_096
 """gRPC and nginx may reject a call with more than 8 KiB of headers, and baggage must never fail a start."""
@@ -93,3 +94,11 @@ def saga_states(states: Any) -> list[int]:
         return [each if isinstance(each, int) else parse_enum(Saga.State.DESCRIPTOR, str(each)) for each in many]
     except (TypeError, ValueError) as error:
         raise invalid_argument("states", f"is invalid: {error}") from error
+
+
+def either(**spellings: T | None) -> T | None:
+    """Return the value of an argument that has an alias. The current name comes first."""
+    (name, value), (alias, other) = spellings.items()
+    if value is not None and other is not None:
+        raise DefinitionError(f"{alias}= is an alias of {name}=; pass only {name}=")
+    return other if value is None else value

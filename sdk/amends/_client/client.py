@@ -17,7 +17,7 @@ from uuid import UUID, uuid4
 import grpc
 
 from amends._channel import AnyCredentials, check_target
-from amends._client.arguments import build_request, invalid_argument, saga_id_text, saga_states, trace_headers
+from amends._client.arguments import build_request, either, invalid_argument, saga_id_text, saga_states, trace_headers
 from amends._client.attached_saga import SHARED_REQUEST_ID, AttachedSaga
 from amends._client.handle import (
     OUTCOMES,
@@ -180,19 +180,23 @@ class SagaClient:
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
-        timeout: timedelta | None = None,
+        wait_timeout: timedelta | None = None,
         output: type[Out] | None = None,
+        timeout: timedelta | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
         """Start a saga and wait for its outcome.
 
         This combines `start` and `SagaHandle.wait`, with their arguments and errors. A short saga takes one round trip.
-        Once the start may have reached the coordinator, `run` survives any outage that ends within `timeout`.
+        `wait_timeout` limits only the wait, and `timeout` is its alias. Once the start may have reached the
+        coordinator, `run` survives any outage that ends within `wait_timeout`.
 
         Raises:
-            WaitTimeoutError: The saga started, but had no outcome within `timeout`. It keeps running.
+            WaitTimeoutError: The saga started, but had no outcome within `wait_timeout`. It keeps running.
             CoordinatorUnavailableError: No coordinator was reached within `unavailable_timeout`, or none confirmed
-                the start within `timeout`. Retry with the id in the message.
+                the start within `wait_timeout`. Retry with the id in the message.
         """
+        check_duration("wait_timeout", wait_timeout)
+        timeout = either(wait_timeout=wait_timeout, timeout=timeout)
         deadline_s, transport = deadline_after(timeout), self._connection()
         request = start_request(saga, input, self._new_saga_id() if saga_id is None else saga_id, labels, metadata)
         handle = self.handle(saga, request.saga_id, output=output)
@@ -214,12 +218,13 @@ class SagaClient:
         *,
         name: str = "",
         idle_timeout: timedelta = timedelta(minutes=1),
-        timeout: timedelta | None = None,
+        saga_timeout: timedelta | None = None,
         wait_timeout: timedelta | None = None,
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
         resume: bool | Literal["rerun"] = False,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
+        timeout: timedelta | None = None,
     ) -> OpenSaga:
         """Drive a saga from ordinary code.
 
@@ -232,7 +237,7 @@ class SagaClient:
             saga_id: As for `start`.
             name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga".
             idle_timeout: The saga rolls back this long after the client's last heartbeat.
-            timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
+            saga_timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
             wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely.
             labels: As for `start`.
             metadata: As for `start`.
@@ -240,6 +245,7 @@ class SagaClient:
                 code that starts from the top: its commit rolls back if an earlier run left a step that this run never
                 requested. True is for code that continues midway: it commits such steps as `unproven`.
             compensation_failure_policy: Default: `CONTINUE`.
+            timeout: An alias of `saga_timeout`.
 
         Raises:
             SagaIdInUseError: The saga exists and `resume` is false, or the id belongs to another kind of saga.
@@ -248,6 +254,7 @@ class SagaClient:
         """
         if isinstance(resume, str) and resume != "rerun":  # pyright: ignore[reportUnnecessaryComparison] - user input
             raise invalid_argument("resume", f'must be True, False or "rerun", got {resume!r}')
+        check_duration("saga_timeout", saga_timeout)
         if resume and saga_id is None:
             raise invalid_argument("saga_id", f"is required with resume={resume!r}")
         session = self._session(
@@ -257,7 +264,7 @@ class SagaClient:
             request_id=uuid4().hex,
             name=name,
             idle_timeout=idle_timeout,
-            timeout=timeout,
+            timeout=either(saga_timeout=saga_timeout, timeout=timeout),
             labels=labels,
             metadata=metadata,
             resume=resume == "rerun" or resume,
@@ -271,15 +278,16 @@ class SagaClient:
         create: bool = False,
         name: str = "",
         idle_timeout: timedelta | None = None,
-        timeout: timedelta | None = None,
+        saga_timeout: timedelta | None = None,
         wait_timeout: timedelta | None = None,
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
+        timeout: timedelta | None = None,
     ) -> AttachedSaga:
         """Add steps to a saga that outlives this process. Any number of clients may attach, even at once.
 
-            async with client.attach("order-1042", create=True, idle_timeout=week, timeout=month) as saga:
+            async with client.attach("order-1042", create=True, idle_timeout=week, saga_timeout=month) as saga:
                 await saga.call("reserve", Reserve, ReserveRequest(sku="x"))
             async with client.attach("order-1042") as saga:  # days later, in another process
                 await saga.commit()
@@ -291,19 +299,22 @@ class SagaClient:
             create: Create the saga if it does not exist. An existing saga keeps its timeouts, labels and policy.
             name: As for `open`.
             idle_timeout: The saga rolls back once no client has been attached for this long. Required with `create`.
-            timeout: The saga rolls back if it has not begun to commit in this time. Required with `create`. Both
-                timeouts are at most 30 days.
+            saga_timeout: The saga rolls back if it has not begun to commit in this time. Required with `create`.
+                Both timeouts are at most 30 days.
             wait_timeout: As for `open`.
             labels: As for `start`.
             metadata: As for `start`.
             compensation_failure_policy: As for `open`.
+            timeout: An alias of `saga_timeout`.
 
         Raises:
             SagaNotFoundError: No saga has this id, and `create` is false.
             SagaIdInUseError: The saga was not created by `attach`, or `open(resume=...)` has taken it over.
         """
         _check_type("create", create, bool)
-        for option, value in {"idle_timeout": idle_timeout, "timeout": timeout}.items():
+        check_duration("saga_timeout", saga_timeout)
+        timeout = either(saga_timeout=saga_timeout, timeout=timeout)
+        for option, value in {"idle_timeout": idle_timeout, "saga_timeout": timeout}.items():
             if create and value is None:
                 raise invalid_argument(option, "is required with create=True", "Allow for the longest wait.")
         session = self._session(

@@ -11,6 +11,7 @@ from typing import Any, Self, Unpack, cast, overload
 
 import grpc
 
+from amends._client.arguments import either
 from amends._client.claims import Claims
 from amends._client.effect import shorten
 from amends._client.handle import (
@@ -28,17 +29,15 @@ from amends._client.step_requests import (
     ActionOptions,
     CallOptions,
     DeferredStep,
-    MethodOrCall,
     Prepared,
     Req,
     Res,
     SagaReferences,
     StepRequests,
-    Undo,
     bound_call,
 )
 from amends._client.transport import PROBE_WAIT_S
-from amends._definition.methods import Call, MethodLike
+from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall
 from amends._formats import cut
 from amends.errors import (
     DefinitionError,
@@ -83,14 +82,38 @@ class DrivenSaga(SagaReferences, ABC):
         self._exited = True
         self._session.stop_heartbeat()
 
+    @overload
     async def call(
         self,
         name: str,
         method: MethodLike[Req, Res],
         request: Req,
         *,
-        undo: Undo[Res] | None = None,
+        compensation: Compensation[Res] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res: ...
+    @overload
+    async def call(
+        self,
+        name: str,
+        method: Call[Any, Res],
+        *,
+        compensation: Compensation[Res] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res: ...
+    async def call(
+        self,
+        name: str,
+        method: MethodOrCall[Any, Res],
+        request: object = None,
+        *,
+        compensation: Compensation[Res] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
     ) -> Res:
         """Run a step at its participant and return the response.
@@ -100,14 +123,13 @@ class DrivenSaga(SagaReferences, ABC):
 
         Args:
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
-            method: A `method()` or a function step.
-            request: The method's request.
-            undo: The compensation: a method, a call such as `Void(reason="sold out")`, or a function from a reference
-                to the response to such a call. Omitted fields are copied by name from the response, then from the
-                request. Default: the compensation that the method declares.
-            lookup: The method or call that looks up an unknown outcome. Default: the one that the method declares.
-            **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo. `by_key`,
-                `undo_timeout` and `undo_retry` apply to `undo`, as in `Step.compensated_by`.
+            method: A call, as in `book(BookHotel(city="Oslo"))` or `Reserve(sku="x")`. It may also be a `method()` or a
+                function step, followed by its request.
+            request: The request, unless `method` is a call.
+            compensation: As for `Saga.step`.
+            lookup: As for `Saga.step`.
+            undo: An alias of `compensation`.
+            **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo.
 
         Raises:
             StepRejected: The step had no effect. The saga can continue.
@@ -115,7 +137,8 @@ class DrivenSaga(SagaReferences, ABC):
             StepNameInUseError: The name was used with another request.
             TooManyStepsError: The saga is at its step limit.
         """
-        session, execute = self._running(), self._requests.execute(name, method, request, undo, lookup, options)
+        session, given = self._running(), cast("Compensation[Res] | None", either(compensation=compensation, undo=undo))
+        execute = self._requests.execute(name, method, request, given, lookup, options)
         with (
             session.transport.notices.waiting_for(self.saga_id),
             self._claims.requesting(name, may_outlive=not options.get("read_only")),

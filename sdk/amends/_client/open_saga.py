@@ -8,17 +8,15 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, Unpack, cast
 
+from amends._client.arguments import either
 from amends._client.driven_saga import DrivenSaga
 from amends._client.effect import CLEANUP_TIMEOUT_S, Effects, SagaEffect, U, describe
 from amends._client.handle import (
     rollback_error,
 )
 from amends._client.session import Session
-from amends._client.step_requests import (
-    EffectOptions,
-    MethodOrCall,
-    StepRequests,
-)
+from amends._client.step_requests import EffectOptions, StepRequests
+from amends._definition.methods import MethodOrCall
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,
@@ -63,7 +61,12 @@ class OpenSaga(DrivenSaga):
 
     @asynccontextmanager
     async def effect(
-        self, name: str, *, undo: MethodOrCall[U, Any], **options: Unpack[EffectOptions]
+        self,
+        name: str,
+        *,
+        compensation: MethodOrCall[U, Any] | None = None,
+        undo: MethodOrCall[U, Any] | None = None,
+        **options: Unpack[EffectOptions],
     ) -> AsyncGenerator[SagaEffect[U]]:
         """Record an effect that the block performs itself, such as an HTTP request.
 
@@ -71,19 +74,21 @@ class OpenSaga(DrivenSaga):
 
         Args:
             name: The step's name, as for `call`.
-            undo: The participant's method that undoes the effect. It receives the request passed to `done`.
+            compensation: The participant's method that undoes the effect. It receives the request passed to `done`.
+                Required.
+            undo: An alias of `compensation`.
             **options: `timeout` cancels the block with `TimeoutError`; the default is the idle timeout. `by_key=True`
                 declares that the action key identifies the effect: a resumed run may repeat it under that key, and
-                `undo` finds it by the key if its outcome is unknown. Pass a call as `undo` to give the request for that
-                case. Without `by_key`, such an effect is never repeated and needs an operator. `participant`,
-                `undo_timeout` and `undo_retry` apply to `undo`.
+                the compensation finds it by the key if its outcome is unknown. Pass a call as `compensation` to give
+                the request for that case. Without `by_key`, such an effect is never repeated and needs an operator.
+                `participant`, `compensation_timeout` and `compensation_retry` apply to the compensation.
 
         Raises:
             StepRejected: The block, or an earlier run of a resumed saga, called `reject`.
             SagaNotRunningError: The saga is rolling back.
         """
         async with (
-            self._announced(name, undo, options) as effect,
+            self._announced(name, either(compensation=compensation, undo=undo), options) as effect,
             asyncio.timeout(effect.remaining.total_seconds() if effect.recorded is None else None),
         ):
             yield effect
@@ -108,12 +113,13 @@ class OpenSaga(DrivenSaga):
 
     @asynccontextmanager
     async def _announced(
-        self, name: str, undo: MethodOrCall[U, Any], options: EffectOptions
+        self, name: str, compensation: MethodOrCall[U, Any] | None, options: EffectOptions
     ) -> AsyncGenerator[SagaEffect[U]]:
         self._running()
-        request = self._requests.announce(name, undo, options)
+        request = self._requests.announce(name, compensation, options)
+        assert compensation is not None  # `announce` has checked it
         with self._claims.requesting(name, may_outlive=False):
-            async with self._effects.announced(request, undo.method.request) as effect:
+            async with self._effects.announced(request, compensation.method.request) as effect:
                 self._claims.claim([name])
                 yield effect
             await self._claims.record(name)

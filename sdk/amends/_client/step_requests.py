@@ -5,35 +5,44 @@ Each request comes from a temporary `Saga` builder, so both kinds of saga have t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
-from typing import Any, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.empty_pb2 import Empty
 
 from amends._batching import DescriptorSet
-from amends._client.arguments import build_request, pack
+from amends._client.arguments import build_request, either, pack
 from amends._definition.conditions import Condition
-from amends._definition.definition import build_without_descriptors, files_of
-from amends._definition.descriptors import descriptor_set, step_options
-from amends._definition.methods import Call, Method, MethodLike, check_call
+from amends._definition.definition import build_steps, files_of
+from amends._definition.descriptors import descriptor_set
+from amends._definition.methods import (
+    Call,
+    Compensation,
+    Method,
+    MethodLike,
+    MethodOrCall,
+    as_call,
+    check_call,
+    method_of,
+)
 from amends._definition.options import Codes, Guarantee, OnUnknown, Retry, check_duration, check_identifier
-from amends._definition.payloads import message_class, to_message
+from amends._definition.order import NewStep
+from amends._definition.payloads import to_message
 from amends._definition.references import FailureReference, Scope, message_reference, saga_reference
 from amends._definition.saga import Saga
-from amends._definition.templates import Template, template_of
+from amends._definition.steps import SideCalls, StepKind, StepOptions, can_be_undone
+from amends._definition.templates import template_of
 from amends.errors import DefinitionError
-from amends.v1.saga_definition_pb2 import SagaDefinition, Step
+from amends.v1.saga_definition_pb2 import Step
 from amends.v1.saga_service_pb2 import AnnounceStepRequest, CommitSagaRequest, ExecuteStepRequest
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
 Built = TypeVar("Built")
-MethodOrCall: TypeAlias = MethodLike[Req, Res] | Call[Req, Res]
-Undo: TypeAlias = MethodOrCall[Any, Any] | Callable[[Res], Call[Any, Any]]
 
 _IMMUTABLE_OPTIONS = frozenset({type(None), bool, str, timedelta, Retry, Guarantee, OnUnknown})
 
@@ -54,21 +63,25 @@ class DeferOptions(ActionOptions, total=False):
     at_most_once: bool
 
 
-class CallOptions(DeferOptions, total=False):
+class CompensationOptions(TypedDict, total=False):
+    by_key: bool
+    compensation_timeout: timedelta | None
+    compensation_retry: Retry | None
+    undo_timeout: timedelta | None
+    """An alias of `compensation_timeout`."""
+    undo_retry: Retry | None
+    """An alias of `compensation_retry`."""
+
+
+class CallOptions(DeferOptions, CompensationOptions, total=False):
     on_unknown: OnUnknown | None
     settle_delay: timedelta | None
     read_only: bool
-    by_key: bool
-    undo_timeout: timedelta | None
-    undo_retry: Retry | None
 
 
-class EffectOptions(TypedDict, total=False):
+class EffectOptions(CompensationOptions, total=False):
     timeout: timedelta | None
     participant: str
-    by_key: bool
-    undo_timeout: timedelta | None
-    undo_retry: Retry | None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -98,10 +111,14 @@ class Fragment(Saga[Empty, None]):
         super().__init__(scope.saga, input=Empty)
         self._scope = scope
 
-    def build(self) -> Prepared[SagaDefinition]:
-        """Skip the cache and the fingerprint of `definition`, because a fragment is built only once."""
-        spec = self._spec()
-        return Prepared(build_without_descriptors(spec), _descriptor_set(frozenset(files_of(spec))))
+    def effect(self, name: str, sides: SideCalls, *, participant: str = "") -> None:
+        """Add a step whose action the client performs."""
+        new = NewStep(self.name, name, StepKind.COMPENSATABLE)
+        self._add(new, None, None, StepOptions(participant=participant), sides=sides)
+
+    def build(self) -> Prepared[Sequence[Step]]:
+        """Convert the steps alone, since they need not form a definition."""
+        return Prepared(build_steps(self._steps), _descriptor_set(frozenset(files_of(self._steps))))
 
 
 @lru_cache(maxsize=256)
@@ -121,16 +138,16 @@ class StepRequests:
     def execute(
         self,
         name: str,
-        method: MethodLike[Req, Res],
-        request: Req,
-        undo: Undo[Res] | None,
+        method: MethodOrCall[Any, Res],
+        request: object,
+        compensation: Compensation[Res] | None,
         lookup: MethodOrCall[Any, Res] | None,
         options: CallOptions,
     ) -> Prepared[ExecuteStepRequest]:
-        action = _method(method, name)
+        action, request = _method_and_request(name, method, request)
         message = to_message(action.request, request, f"the request of step {name!r}")
-        step = _reused_step(name, action, undo, lookup, options) if self.reuses_steps else None
-        step = step or self.step(name, action, undo, lookup, options)
+        step = _reused_step(name, action, compensation, lookup, options) if self.reuses_steps else None
+        step = step or self.step(name, action, compensation, lookup, options)
         built = ExecuteStepRequest(step=name, method=action.full_name, request=pack(message, "request"))
         built.options.CopyFrom(step.message)
         if step.message.name != name:
@@ -141,55 +158,50 @@ class StepRequests:
         self,
         name: str,
         action: Method[..., Any, Any],
-        undo: Undo[Any] | None,
+        compensation: Compensation[Any] | None,
         lookup: MethodOrCall[Any, Any] | None,
         options: Mapping[str, Any],
     ) -> Prepared[Step]:
         """Build the `options` of an `ExecuteStepRequest`."""
         fragment, given = Fragment(self.scope), dict(options)
         add = fragment.read_only if given.pop("read_only", False) else fragment.step
-        undo_options = _pop_undo_options(given)
-        step = add(name, _unbound(action), **given)
-        if callable(undo) and not hasattr(undo, "method"):
-            undo = undo(step.response)
-        if undo is not None:
-            step.compensated_by(_as_call(undo, name), **undo_options)
-        elif undo_options:
-            raise DefinitionError(f"step {name!r}: by_key, undo_timeout and undo_retry need undo=")
-        elif not options.get("read_only") and not step_options(action.descriptor).compensation:
+        sides = _pop_side_calls(given, compensation, lookup)
+        step = add(name, as_call(action, f"step {name!r}"), **given)
+        sides.add_to(step)
+        if step.kind is StepKind.COMPENSATABLE and not can_be_undone(step):
             raise DefinitionError(
-                f"step {name!r} can't be undone: pass undo= or read_only=True, declare a compensation for "
+                f"step {name!r} can't be undone: pass compensation= or read_only=True, declare a compensation for "
                 f"{action.full_name}, or run the step in commit()"
             )
-        if lookup is not None:
-            step.looked_up_by(_as_call(lookup, name))
         built = self.build(fragment)
-        return Prepared(built.message.steps[0], built.descriptors)
+        return Prepared(built.message[0], built.descriptors)
 
     def announce(
-        self, name: str, undo: MethodOrCall[Any, Any], options: EffectOptions
+        self, name: str, compensation: MethodOrCall[Any, Any] | None, options: EffectOptions
     ) -> Prepared[AnnounceStepRequest]:
-        fragment, call, given = Fragment(self.scope), _as_call(undo, name), dict[str, Any](options)
-        timeout, undo_options = given.pop("timeout", None), _pop_undo_options(given)
+        if compensation is None:
+            raise DefinitionError(f"step {name!r} can't be undone: pass compensation=")
+        fragment, given = Fragment(self.scope), dict[str, Any](options)
+        timeout = given.pop("timeout", None)
         check_duration(f"step {name!r}: timeout", timeout)
-        # The builder needs an action, but only the compensation is sent.
-        fragment.step(name, _unbound(call.method), **given).compensated_by(call, **undo_options)
+        sides = _pop_side_calls(given, as_call(compensation, f"the compensation of step {name!r}"), None)
+        fragment.effect(name, sides, **given)
         built = self.build(fragment)
+        step = built.message[0]
         request = build_request(
             AnnounceStepRequest,
             step=name,
             effect_timeout=timeout,
-            compensation=built.message.steps[0].compensation,
-            participant=built.message.steps[0].participant,
+            compensation=step.compensation,
+            participant=step.participant,
         )
         return Prepared(request, built.descriptors)
 
     def on_compensated(self, name: str, call: Call[Any, Any], options: ActionOptions) -> Prepared[ExecuteStepRequest]:
         fragment = Fragment(self.scope)
         fragment.on_compensated(name, call, **options)
-        fragment.read_only("a" if name != "a" else "b", _unbound(call.method))  # a definition needs a forward step
         built = self.build(fragment)
-        step = built.message.on_compensated[0]
+        step = built.message[0]
         step.action.request.ClearField("literals")
         request = ExecuteStepRequest(
             step=name,
@@ -206,25 +218,23 @@ class StepRequests:
             if type(deferred) is not DeferredStep:
                 raise DefinitionError(f"commit takes steps from saga.defer(...), got {type(deferred).__name__}")
             add: Any = fragment.pivot if deferred is pivot else fragment.retriable
-            step = add(deferred.name, deferred.call, **deferred.options)
-            if deferred.lookup is not None:
-                step.looked_up_by(_as_call(deferred.lookup, deferred.name))
+            add(deferred.name, deferred.call, lookup=deferred.lookup, **deferred.options)
         if not fragment.steps:
             return Prepared(CommitSagaRequest(), None)
         built = self.build(fragment)
-        return Prepared(CommitSagaRequest(steps=built.message.steps), built.descriptors)
+        return Prepared(CommitSagaRequest(steps=built.message), built.descriptors)
 
-    def build(self, fragment: Fragment) -> Prepared[SagaDefinition]:
+    def build(self, fragment: Fragment) -> Prepared[Sequence[Step]]:
         """Convert a fragment. The fault matrix overrides this to record the steps."""
         return fragment.build()
 
 
 def _reused_step(
-    name: str, action: Method[..., Any, Any], undo: object, lookup: object, options: Mapping[str, object]
+    name: str, action: Method[..., Any, Any], compensation: object, lookup: object, options: Mapping[str, object]
 ) -> Prepared[Step] | None:
     """Return a step from the cache if its arguments are immutable, and hold neither literals nor references."""
-    others: list[object] = [getattr(each, "method", each) for each in (undo, lookup)]
-    if Call in (type(undo), type(lookup)) or not {Method, type(None)}.issuperset(map(type, others)):
+    others: list[object] = [getattr(each, "method", each) for each in (compensation, lookup)]
+    if Call in (type(compensation), type(lookup)) or not {Method, type(None)}.issuperset(map(type, others)):
         return None
     if not _IMMUTABLE_OPTIONS.issuperset(map(type, options.values())):
         return None
@@ -236,8 +246,8 @@ def _reused_step(
 
 
 @lru_cache(maxsize=1_024, typed=True)
-def _cached_step(action: Method[..., Any, Any], undo: Any, lookup: Any, /, **options: object) -> Prepared[Step]:
-    return StepRequests("saga").step("step", action, undo, lookup, options)
+def _cached_step(action: Method[..., Any, Any], compensation: Any, lookup: Any, /, **options: object) -> Prepared[Step]:
+    return StepRequests("saga").step("step", action, compensation, lookup, options)
 
 
 def _rename(step: Step, name: str) -> None:
@@ -257,12 +267,12 @@ class SagaReferences:
 
     @property
     def failure(self) -> FailureReference:
-        """References to the cause of the rollback, for `undo` and `on_compensated`."""
+        """References to the cause of the rollback, for compensations and `on_compensated`."""
         return FailureReference(self._scope)
 
     @property
     def action_key(self) -> str:
-        """A reference to the idempotency key of a step's action, for its `undo` and `lookup`."""
+        """A reference to the idempotency key of a step's action, for its compensation and lookup."""
         return saga_reference(self._scope, "ACTION_KEY")
 
     @property
@@ -313,26 +323,28 @@ def bound_call(step: str, method: MethodOrCall[Any, Any], request: object) -> Ca
     if request is None:
         check_call(method, f"step {step!r}")
         return cast("Call[Any, Any]", method)
-    action = _method(method, step)
+    action = method_of(method, f"step {step!r}")
     return Call(action, template_of(action.request, action.full_name, request))
 
 
-def _method(given: object, step: str) -> Method[..., Any, Any]:
-    found, kind = getattr(given, "method", None), type(given)
-    if kind is Call or not isinstance(found, Method):
-        raise DefinitionError(f"step {step!r}: expected a method() or a function step, got a {kind.__name__}")
-    return cast("Method[..., Any, Any]", found)
+def _method_and_request(step: str, method: object, request: object) -> tuple[Method[..., Any, Any], object]:
+    """The inverse of `bound_call`, for a step whose request is known now."""
+    if not issubclass(type(method), Call):
+        return method_of(method, f"step {step!r}"), request
+    call = cast("Call[Any, Any]", method)
+    check_call(call, f"step {step!r}")
+    if request is not None:
+        raise DefinitionError(f"step {step!r} is given a call and a request; the call already holds its request")
+    for target, source in call.template.sources:
+        raise DefinitionError(f"step {step!r}: {target} is filled from {source}, but call() needs a value")
+    return call.method, call.template.literals
 
 
-def _as_call(given: object, step: str) -> Call[Any, Any]:
-    return cast("Call[Any, Any]", given) if issubclass(type(given), Call) else _unbound(_method(given, step))
-
-
-def _unbound(method: Method[..., Any, Any]) -> Call[Any, Any]:
-    message_type = message_class(method.request)
-    return Call(method, Template(message_type, (), message_type(), ()))
-
-
-def _pop_undo_options(options: dict[str, Any]) -> dict[str, Any]:
-    found = {name.removeprefix("undo_"): options.pop(name, None) for name in ("by_key", "undo_timeout", "undo_retry")}
-    return {name: value for name, value in found.items() if value not in (None, False)}
+def _pop_side_calls(
+    options: dict[str, Any], compensation: Compensation[Any] | None, lookup: MethodOrCall[Any, Any] | None
+) -> SideCalls:
+    timeout, retry = (
+        either(**{each: options.pop(each, None) for each in (f"compensation_{name}", f"undo_{name}")})
+        for name in ("timeout", "retry")
+    )
+    return SideCalls(compensation, timeout, retry, options.pop("by_key", None) or False, lookup)

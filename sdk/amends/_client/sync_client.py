@@ -143,13 +143,21 @@ class SyncSagaClient:
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
-        timeout: timedelta | None = None,
+        wait_timeout: timedelta | None = None,
         output: type[Out] | None = None,
+        timeout: timedelta | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
         """See `SagaClient.run`."""
         return process_loop().run(
             lambda: self._async.run(
-                saga, input, saga_id=saga_id, labels=labels, metadata=metadata, timeout=timeout, output=output
+                saga,
+                input,
+                saga_id=saga_id,
+                labels=labels,
+                metadata=metadata,
+                wait_timeout=wait_timeout,
+                output=output,
+                timeout=timeout,
             )
         )
 

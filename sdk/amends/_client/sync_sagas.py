@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from typing import Any, Generic, TypeVar, Unpack, overload
 
+from amends._client.arguments import either
 from amends._client.attached_saga import AttachedSaga
 from amends._client.driven_saga import DrivenSaga
 from amends._client.effect import SagaEffect, U
@@ -16,14 +17,12 @@ from amends._client.step_requests import (
     CallOptions,
     DeferredStep,
     EffectOptions,
-    MethodOrCall,
     Req,
     Res,
     SagaReferences,
-    Undo,
     bound_call,
 )
-from amends._definition.methods import Call, MethodLike
+from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall
 from amends.results import Committed, Compensated, CompensationFailed
 
 Driven = TypeVar("Driven", bound=DrivenSaga)
@@ -44,18 +43,43 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
         """See `OpenSaga`."""
         return self._async.outcome
 
+    @overload
     def call(
         self,
         name: str,
         method: MethodLike[Req, Res],
         request: Req,
         *,
-        undo: Undo[Res] | None = None,
+        compensation: Compensation[Res] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        method: Call[Any, Res],
+        *,
+        compensation: Compensation[Res] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res: ...
+    def call(
+        self,
+        name: str,
+        method: MethodOrCall[Any, Res],
+        request: object = None,
+        *,
+        compensation: Compensation[Res] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
     ) -> Res:
         """See `OpenSaga.call`."""
-        return self._loop.run(lambda: self._async.call(name, method, request, undo=undo, lookup=lookup, **options))
+        given: Any = {"compensation": compensation, "lookup": lookup, "undo": undo, **options}
+        return self._loop.run(lambda: self._async.call(name, method, request, **given))
 
     @overload
     def on_compensated(
@@ -87,12 +111,17 @@ class SyncOpenSaga(SyncDrivenSaga[OpenSaga]):
     """A blocking `OpenSaga`. Several threads may use it at once. Its heartbeat continues while they block."""
 
     def effect(
-        self, name: str, *, undo: MethodOrCall[U, Any], **options: Unpack[EffectOptions]
+        self,
+        name: str,
+        *,
+        compensation: MethodOrCall[U, Any] | None = None,
+        undo: MethodOrCall[U, Any] | None = None,
+        **options: Unpack[EffectOptions],
     ) -> AbstractContextManager[SagaEffect[U]]:
         """See `OpenSaga.effect`. The timeout cannot interrupt blocking code, so pass `effect.remaining` to your I/O."""
         # `OpenSaga.effect` only adds the cancellation, which needs a task.
         announced = self._async._announced  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        return self._loop.enter(announced(name, undo, options))
+        return self._loop.enter(announced(name, either(compensation=compensation, undo=undo), options))
 
     def keep(self, *names: str) -> None:
         """See `OpenSaga.keep`."""

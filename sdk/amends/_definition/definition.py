@@ -10,7 +10,7 @@ from amends._definition.conditions import condition_of
 from amends._definition.descriptors import annotated_files, descriptor_of, descriptor_set, step_options
 from amends._definition.options import code_numbers
 from amends._definition.payloads import message_class
-from amends._definition.steps import StepKind
+from amends._definition.steps import CallOptions, StepKind, can_be_undone
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, saga_definition_pb2
 
@@ -37,33 +37,34 @@ class SagaSpec(NamedTuple):
     policy: saga_definition_pb2.CompensationFailurePolicy.ValueType | None
     steps: Sequence[Step[Any, Any]]
     steps_once_compensated: Sequence[Step[Any, Any]]
-    runs_once: bool
 
 
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     """Build the definition, or raise `DefinitionError` listing everything that is missing."""
-    definition = build_without_descriptors(saga)
-    definition.descriptors.CopyFrom(descriptor_set(files_of(saga)))
-    return definition
-
-
-def build_without_descriptors(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
-    """Like `build_definition`, for a caller that sends the descriptors of `files_of` separately."""
     missing = list(_missing(saga))
     if missing:
         raise DefinitionError(f"saga {saga.name!r} isn't complete: " + "; ".join(missing))
     definition = saga_definition_pb2.SagaDefinition(
         name=saga.name,
         input_type=saga.input_type.DESCRIPTOR.full_name,
-        steps=_steps(saga.steps, inline_marks=saga.runs_once),
+        steps=_steps(saga.steps, inline_marks=False),
         timeout=duration_message(saga.timeout),
-        on_compensated=_steps(saga.steps_once_compensated, inline_marks=saga.runs_once),
+        on_compensated=_steps(saga.steps_once_compensated, inline_marks=False),
         compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
     )
     if saga.output_type is not None and saga.output_template is not None:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
         definition.output.CopyFrom(saga.output_template.to_proto())
+    payloads = [descriptor_of(each).file for each in (saga.input_type, saga.output_type) if each is not None]
+    definition.descriptors.CopyFrom(descriptor_set([*payloads, *files_of((*saga.steps, *saga.steps_once_compensated))]))
     return definition
+
+
+def build_steps(steps: Sequence[Step[Any, Any]]) -> list[saga_definition_pb2.Step]:
+    """Build the steps of a client-driven saga's request, or raise `DefinitionError`. They need `files_of`."""
+    if missing := list(_missing_calls(steps)):
+        raise DefinitionError("; ".join(missing))
+    return list(_steps(steps, inline_marks=True))
 
 
 def _missing(saga: SagaSpec) -> Iterator[str]:
@@ -72,15 +73,18 @@ def _missing(saga: SagaSpec) -> Iterator[str]:
     if saga.output_type is not None and saga.output_template is None:
         name = saga.output_type.DESCRIPTOR.name
         yield f"its output is not bound; call output({name})(...), or remove output="
-    for step in saga.steps:
+    yield from _missing_calls(saga.steps)
+
+
+def _missing_calls(steps: Sequence[Step[Any, Any]]) -> Iterator[str]:
+    for step in steps:
         if not step.has_action:
             continue
         if step.lookup is None and not step_options(step.action.call.method.descriptor).lookup:
             yield from _missing_lookup(step)
-        undone = step.compensation is not None or step_options(step.action.call.method.descriptor).compensation
-        if step.kind is StepKind.COMPENSATABLE and not undone:
+        if step.kind is StepKind.COMPENSATABLE and not can_be_undone(step):
             yield (
-                f"step {step.name!r} can't be undone; call compensated_by(...) on it, annotate "
+                f"step {step.name!r} can't be undone; pass compensation=, annotate "
                 f"{step.action.call.method.full_name} with (amends.v1.step), or use read_only(), pivot() or retriable()"
                 " (a function step needs a function decorated with its compensate)"
             )
@@ -89,9 +93,9 @@ def _missing(saga: SagaSpec) -> Iterator[str]:
 def _missing_lookup(step: Step[Any, Any]) -> Iterator[str]:
     codes = step.action.options.codes
     if step.options.settle_delay is not None:
-        yield f"step {step.name!r} has a settle_delay and no lookup; call looked_up_by(...), or leave it out"
+        yield f"step {step.name!r} has a settle_delay and no lookup; pass lookup=, or leave it out"
     if codes is not None and codes.already_done:
-        yield f"step {step.name!r} has already_done codes and no lookup; call looked_up_by(...), or leave them out"
+        yield f"step {step.name!r} has already_done codes and no lookup; pass lookup=, or leave them out"
 
 
 def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[saga_definition_pb2.Step]:
@@ -121,7 +125,19 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
 def _compensation(step: Step[Any, Any], inline_marks: bool) -> saga_definition_pb2.Call | None:
     if step.compensation:
         return _call(step.compensation, inline_marks)
-    return step.action.call.method.default_compensation(step.name) if step.kind is StepKind.COMPENSATABLE else None
+    if step.kind is not StepKind.COMPENSATABLE:
+        return None
+    method, options = step.action.call.method, step.compensation_options
+    message = method.default_compensation(step.name)
+    if options == CallOptions():
+        return message  # without one, the coordinator reads the annotation
+    if message is None:
+        named = step_options(method.descriptor).compensation
+        service = method.descriptor.containing_service.full_name
+        message = saga_definition_pb2.Call(method=named if "/" in named else f"{service}/{named}")
+    timeout, retry = duration_message(options.timeout), _retry(options.retry)
+    message.MergeFrom(saga_definition_pb2.Call(timeout=timeout, retry=retry, by_key=options.by_key))
+    return message
 
 
 def _call(step_call: StepCall, inline_marks: bool) -> saga_definition_pb2.Call:
@@ -169,12 +185,9 @@ def duration_message(duration: timedelta | None) -> duration_pb2.Duration | None
     return message
 
 
-def files_of(saga: SagaSpec) -> Iterator[FileDescriptor]:
-    """Yield the files that declare a saga's methods and messages. A file may repeat."""
-    yield descriptor_of(saga.input_type).file
-    if saga.output_type is not None:
-        yield descriptor_of(saga.output_type).file
-    for step in (*saga.steps, *saga.steps_once_compensated):
+def files_of(steps: Sequence[Step[Any, Any]]) -> Iterator[FileDescriptor]:
+    """Yield the files that declare the methods and messages of steps. A file may repeat."""
+    for step in steps:
         if step.options.signal_class is not None:
             yield descriptor_of(message_class(step.options.signal_class)).file
         if step.has_action:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import importlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from amends._definition.payloads import message_class
 from amends._definition.templates import Template, make_template, template_of
 from amends._definition.unused_calls import note_used
 from amends.errors import DefinitionError
@@ -82,6 +83,28 @@ class MethodLike(Protocol[Req, Res]):
 
     @property
     def method(self) -> Method[..., Req, Res]: ...
+
+
+MethodOrCall: TypeAlias = MethodLike[Req, Res] | Call[Req, Res]
+Compensation: TypeAlias = MethodOrCall[Any, Any] | Callable[[Res], Call[Any, Any]]
+"""A method, a call, or a function from a reference to the action's response to a call."""
+
+
+def method_of(given: object, where: str) -> Method[..., Any, Any]:
+    """Return the method of a `Method` or a function step, or raise `DefinitionError`."""
+    found, kind = getattr(given, "method", None), type(given)
+    if kind is Call or not isinstance(found, Method):
+        raise DefinitionError(f"{where}: expected a method() or a function step, got a {kind.__name__}")
+    return cast("Method[..., Any, Any]", found)
+
+
+def as_call(given: object, where: str) -> Call[Any, Any]:
+    """Return a call unchanged, and a method as a call that binds no field."""
+    if issubclass(type(given), Call):
+        return cast("Call[Any, Any]", given)
+    found = method_of(given, where)
+    message_type = message_class(found.request)
+    return Call(found, Template(message_type, (), message_type(), ()))
 
 
 def method(

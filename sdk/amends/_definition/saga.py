@@ -20,6 +20,7 @@ from amends._definition.references import (
     FailureReference,
     Reference,
     Scope,
+    Shape,
     Source,
     message_reference,
     saga_reference,
@@ -28,6 +29,7 @@ from amends._definition.steps import (
     CallOptions,
     ForEach,
     Readable,
+    SideCalls,
     Step,
     StepCall,
     StepKind,
@@ -45,7 +47,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from amends._definition.conditions import Condition
-    from amends._definition.methods import Call
+    from amends._definition.methods import Call, Compensation, MethodOrCall
     from amends._definition.options import Codes, Guarantee, OnUnknown
 
 P = ParamSpec("P")
@@ -79,8 +81,7 @@ class Saga(Generic[In, Out]):
     """Defines a saga's steps and their compensations.
 
         order = Saga("order", input=PlaceOrder, output=OrderPlaced, timeout=timedelta(minutes=5))
-        reserve = order.step("reserve", Reserve(sku=order.input.sku))
-        reserve.compensated_by(Release(reservation_id=reserve.response.reservation_id))
+        reserve = order.step("reserve", Reserve(sku=order.input.sku), compensation=Release)
         ship = order.pivot("ship", Ship(reservation_id=reserve.response.reservation_id))
         order.output(OrderPlaced)(shipment_id=ship.response.shipment_id)
 
@@ -195,6 +196,11 @@ class Saga(Generic[In, Out]):
         name: str,
         call: Call[Req, Res],
         *,
+        compensation: Compensation[Res] | None = None,
+        compensation_timeout: timedelta | None = None,
+        compensation_retry: Retry | None = None,
+        by_key: bool = False,
+        lookup: MethodOrCall[Any, Res] | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         timeout: timedelta | None = None,
         retry: Retry | None = None,
@@ -208,11 +214,18 @@ class Saga(Generic[In, Out]):
         at_most_once: bool = False,
         when: bool | Condition | None = None,
     ) -> Step[Req, Res]:
-        """Add a compensatable step. Its compensation comes from `Step.compensated_by` or the method's annotation.
+        """Add a compensatable step.
 
         Args:
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
             call: The action: a `Method` called with its request fields.
+            compensation: What undoes the step: a method or function step, a call such as `Void(reason="sold out")`, or
+                a function from a reference to the response to such a call. Omitted fields are copied by name from the
+                response, then from the request. Default: the compensation that the method declares.
+            compensation_timeout: The deadline of one attempt of the compensation. Default: its annotation's, else 5 s.
+            compensation_retry: The compensation's retry policy.
+            by_key: The compensation finds its work by the action's key, so it needs no response.
+            lookup: The method or call that looks up an unknown outcome. Default: the one that the method declares.
             after: The steps that must succeed first, or `()` for none. Default: all steps added so far.
             timeout: The deadline of one attempt, from 1 ms to 1 h. Default: the annotation's, else 5 s.
             retry: The retry policy.
@@ -242,9 +255,9 @@ class Saga(Generic[In, Out]):
             at_most_once=at_most_once,
             when=when,
         )
-        return self._add(
-            NewStep(self.name, name, StepKind.COMPENSATABLE), StepCall(call, call_options), after, options, rejected_if
-        )
+        new = NewStep(self.name, name, StepKind.COMPENSATABLE)
+        sides = SideCalls(compensation, compensation_timeout, compensation_retry, by_key, lookup)
+        return self._add(new, StepCall(call, call_options), after, options, rejected_if, sides=sides)
 
     def read_only(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -274,6 +287,7 @@ class Saga(Generic[In, Out]):
         name: str,
         call: Call[Req, Res],
         *,
+        lookup: MethodOrCall[Any, Res] | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         timeout: timedelta | None = None,
         retry: Retry | None = None,
@@ -288,15 +302,15 @@ class Saga(Generic[In, Out]):
         """Add the point of no return, which follows every step that can be rejected. See `step` for the arguments."""
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, at_most_once=at_most_once, when=when)
-        return self._add(
-            NewStep(self.name, name, StepKind.PIVOT), StepCall(call, call_options), after, options, rejected_if
-        )
+        new, sides = NewStep(self.name, name, StepKind.PIVOT), SideCalls(lookup=lookup)
+        return self._add(new, StepCall(call, call_options), after, options, rejected_if, sides=sides)
 
     def retriable(  # noqa: PLR0913 - each option has a default and is given by name
         self,
         name: str,
         call: Call[Req, Res],
         *,
+        lookup: MethodOrCall[Any, Res] | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         timeout: timedelta | None = None,
         retry: Retry | None = None,
@@ -315,9 +329,8 @@ class Saga(Generic[In, Out]):
         """
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
-        return self._add(
-            NewStep(self.name, name, StepKind.RETRIABLE), StepCall(call, call_options), after, options, rejected_if
-        )
+        new, sides = NewStep(self.name, name, StepKind.RETRIABLE), SideCalls(lookup=lookup)
+        return self._add(new, StepCall(call, call_options), after, options, rejected_if, sides=sides)
 
     def on_compensated(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -358,6 +371,11 @@ class Saga(Generic[In, Out]):
         *,
         concurrency: int = 8,
         kind: Literal["compensatable", "read_only", "retriable"] = "compensatable",
+        compensation: Compensation[Res] | None = None,
+        compensation_timeout: timedelta | None = None,
+        compensation_retry: Retry | None = None,
+        by_key: bool = False,
+        lookup: MethodOrCall[Any, Res] | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         timeout: timedelta | None = None,
         retry: Retry | None = None,
@@ -381,17 +399,10 @@ class Saga(Generic[In, Out]):
         """
         where = f"step {name!r}"
         source = data_source(items, f"{where}: items")
-        if source.shape.item is None:
-            raise DefinitionError(f"{where}: {source} is of type {source.shape.text}, but items must be a list")
-        if type(concurrency) is not int or not 1 <= concurrency <= 64:
-            raise DefinitionError(f"{where}: concurrency must be from 1 to 64, got {concurrency!r}")
-        if kind not in ("compensatable", "read_only", "retriable"):
-            raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
-        if best_effort and kind == "compensatable":
-            raise DefinitionError(f'{where}: best_effort needs kind="read_only" or kind="retriable"')
+        shape = _check_fan_out(where, source, concurrency, kind, best_effort=best_effort)
         if not callable(call):
             raise DefinitionError(f"{where}: pass a function of the item, such as `lambda line: Reserve(sku=line.sku)`")
-        item = Source(self._scope, "item", name, (), source.shape.item, per_item=True).unboxed()
+        item = Source(self._scope, "item", name, (), shape, per_item=True).unboxed()
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(
             participant=participant,
@@ -405,9 +416,9 @@ class Saga(Generic[In, Out]):
             item=item,
         )
         action = StepCall(call(cast("Item", Reference(item))), call_options)
-        step = self._add(
-            NewStep(self.name, name, StepKind[kind.upper()]), action, after, options, rejected_if, [("items", source)]
-        )
+        new = NewStep(self.name, name, StepKind[kind.upper()])
+        sides = SideCalls(compensation, compensation_timeout, compensation_retry, by_key, lookup)
+        step = self._add(new, action, after, options, rejected_if, [("items", source)], sides=sides)
         return cast("ForEach[Item, Req, Res]", step)
 
     def undo_only(
@@ -560,7 +571,6 @@ class Saga(Generic[In, Out]):
             policy.value if policy else None,
             self.steps,
             self.steps_once_compensated,
-            self._scope.runs_once,
         )
 
     def _add(
@@ -571,6 +581,8 @@ class Saga(Generic[In, Out]):
         options: StepOptions,
         rejected_if: Callable[[Any], object] | None = None,
         reads: Sequence[tuple[str, Source]] = (),
+        *,
+        sides: SideCalls | None = None,
     ) -> Step[Any, Any]:
         where = f"step {new.name!r}"
         if action is not None:
@@ -609,6 +621,8 @@ class Saga(Generic[In, Out]):
             options=replace(options, participant=participant, participant_input=participant_input),
             begins_once_compensated=new.begins_once_compensated,
         )
+        if sides is not None:
+            sides.add_to(step)
         self._steps.append(step)
         self._scope.changes += 1
         return step
@@ -637,6 +651,19 @@ def _message_class(what: str, given: object) -> type[Message]:
     if isinstance(given, Message):
         raise DefinitionError(f"{what} is a message: pass its class, {given.DESCRIPTOR.name}")
     return message_class(given, what)
+
+
+def _check_fan_out(where: str, items: Source, concurrency: object, kind: str, *, best_effort: bool) -> Shape:
+    """Validate the arguments of `for_each`, and return the shape of one item."""
+    if items.shape.item is None:
+        raise DefinitionError(f"{where}: {items} is of type {items.shape.text}, but items must be a list")
+    if type(concurrency) is not int or not 1 <= concurrency <= 64:
+        raise DefinitionError(f"{where}: concurrency must be from 1 to 64, got {concurrency!r}")
+    if kind not in ("compensatable", "read_only", "retriable"):
+        raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
+    if best_effort and kind == "compensatable":
+        raise DefinitionError(f'{where}: best_effort needs kind="read_only" or kind="retriable"')
+    return items.shape.item
 
 
 def _fan_out(items: Source, concurrency: int) -> saga_definition_pb2.Step:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from amends._definition.descriptors import descriptor_of
-from amends._definition.methods import check_call
+from amends._definition.descriptors import descriptor_of, step_options
+from amends._definition.methods import as_call, check_call
 from amends._definition.options import (
     Codes,
     Guarantee,
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
 
     from amends._definition.conditions import Condition
-    from amends._definition.methods import Call
+    from amends._definition.methods import Call, Compensation, MethodOrCall
     from amends._definition.references import Scope
 
 Req = TypeVar("Req")
@@ -110,6 +111,53 @@ class StepOptions:
             check_type(f"{where}: {name}", getattr(self, name), expected)
 
 
+@dataclass(frozen=True, slots=True)
+class SideCalls:
+    """The arguments that give a step its compensation and its lookup. See `Saga.step`."""
+
+    compensation: Compensation[Any] | None = None
+    compensation_timeout: timedelta | None = None
+    compensation_retry: Retry | None = None
+    by_key: bool = False
+    lookup: MethodOrCall[Any, Any] | None = None
+
+    def add_to(self, step: Step[Any, Any]) -> None:
+        where = f"step {step.name!r}"
+        options = CallOptions(timeout=self.compensation_timeout, retry=self.compensation_retry, by_key=self.by_key)
+        if options != step.compensation_options:
+            options.check(f"the compensation of {where}")
+            if step.kind is not StepKind.COMPENSATABLE:
+                raise DefinitionError(
+                    f"{where} is never undone, so it takes no by_key, compensation_timeout or compensation_retry"
+                )
+            step.compensation_options = options
+        if self.compensation is not None:
+            step.compensated_by(_compensation_call(self.compensation, step))
+        if self.lookup is not None:
+            step.looked_up_by(as_call(self.lookup, f"the lookup of {where}"))
+
+
+def _compensation_call(given: Any, step: Step[Any, Any]) -> Call[Any, Any]:
+    where = f"the compensation of step {step.name!r}"
+    if hasattr(given, "method") or not callable(given):
+        return as_call(given, where)
+    if inspect.iscoroutinefunction(given) or not _takes_one_argument(given):
+        raise DefinitionError(
+            f"{where} is a plain function, which the coordinator cannot call. Pass a function step, a call, or "
+            "`lambda response: step(...)`. A function that is decorated with the step's `compensate` needs no "
+            "compensation="
+        )
+    return as_call(given(step.response), where)
+
+
+def _takes_one_argument(function: Callable[..., object]) -> bool:
+    try:
+        inspect.signature(function).bind(None)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Readable:
     """The steps that a call may read, and whether it may read the failure."""
@@ -135,6 +183,7 @@ class Step(Generic[Req, Res]):
         "after",
         "begins_once_compensated",
         "compensation",
+        "compensation_options",
         "kind",
         "lookup",
         "name",
@@ -155,6 +204,7 @@ class Step(Generic[Req, Res]):
         self._scope, self.name, self.kind, self._action, self.after = scope, name, kind, action, after
         self.options, self.begins_once_compensated = options, begins_once_compensated
         self.compensation: StepCall | None = None
+        self.compensation_options = CallOptions()  # They also apply to the compensation that the method declares.
         self.lookup: StepCall | None = None
 
     def __repr__(self) -> str:
@@ -207,6 +257,9 @@ class Step(Generic[Req, Res]):
     ) -> Step[Req, Res]:
         """Set the call that undoes this step, and return the step.
 
+        Prefer the `compensation=` of `Saga.step`. This form can also read the step's `request` or `item`, and has
+        further options.
+
         Args:
             call: Omitted fields are copied by name and type from the action's response, then from its request.
             by_key: The method finds its work by the `amends-action-key` metadata, so it needs no response.
@@ -226,12 +279,12 @@ class Step(Generic[Req, Res]):
                 f"step {self.name!r} is already compensated by {self.compensation.call.method.full_name}"
             )
         options = CallOptions(
-            timeout=timeout,
-            retry=retry,
+            timeout=self.compensation_options.timeout if timeout is None else timeout,
+            retry=self.compensation_options.retry if retry is None else retry,
             guarantee=guarantee,
             idempotency_window=idempotency_window,
             nothing_to_undo_codes=nothing_to_undo_codes,
-            by_key=by_key,
+            by_key=self.compensation_options.by_key or by_key,
         )
         readable = Readable(steps=ancestors_of(self.after) | {self.name}, failure=True, own=self.name)
         self.compensation = self._side_call(call, options, f"the compensation of step {self.name!r}", readable)
@@ -286,7 +339,7 @@ class Step(Generic[Req, Res]):
         if self.begins_once_compensated:
             raise DefinitionError(f"step {self.name!r} is an on_compensated step and cannot have a compensation")
         if why is not None:
-            raise DefinitionError(f"step {self.name!r} {why}; leave compensated_by out, or make it a step()")
+            raise DefinitionError(f"step {self.name!r} {why}; leave the compensation out, or make it a step()")
 
     def _side_call(self, call: Call[Any, Any], options: CallOptions, where: str, readable: Readable) -> StepCall:
         check_call(call, where)
@@ -322,6 +375,11 @@ class ForEach(Step[Req, Res], Generic[Item, Req, Res]):
         if source is None or source.step != self.name or source.root == "item" or not source.per_item:
             raise DefinitionError(f"collect() of step {self.name!r} must select a field of its argument")
         return cast("list[T]", Reference(replace(source, shape=source.shape.repeated(), per_item=False)))
+
+
+def can_be_undone(step: Step[Any, Any]) -> bool:
+    """Whether a step has a compensation, or its method declares one."""
+    return step.compensation is not None or bool(step_options(step.action.call.method.descriptor).compensation)
 
 
 def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:

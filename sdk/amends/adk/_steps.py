@@ -82,7 +82,7 @@ class Action:
     def __init__(self, maker: str, step: MethodLike[Any, Any], name: str, options: dict[str, Any]) -> None:
         if not hasattr(step, "method"):
             raise DefinitionError(f"{maker} needs a function step or a Method, got {step!r}")
-        if unknown := options.keys() - {"undo", "lookup", *CallOptions.__optional_keys__}:
+        if unknown := options.keys() - {"compensation", "undo", "lookup", *CallOptions.__optional_keys__}:
             raise DefinitionError(f"{maker} has no option {min(unknown)}")
         self.method, self.options = step.method, options
         self.name, self.description = name or slug(self.method.descriptor.name), f"Calls {self.method.full_name}."
@@ -94,7 +94,7 @@ class Action:
 
     def check_compensation(self) -> None:
         declared = step_options(self.method.descriptor).compensation
-        if not (declared or self.options.get("undo") or self.options.get("read_only")):
+        if not (declared or any(map(self.options.get, ("compensation", "undo", "read_only")))):
             raise DefinitionError(
                 f"{self.method.full_name} has no compensation: declare one, pass read_only=True, or run it last with "
                 "the pivot=, then= or after_commit= of SagaSequence"

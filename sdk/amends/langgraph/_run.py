@@ -77,7 +77,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
     *,
     saga_id: str | UUID,
     idle_timeout: timedelta | None = None,
-    timeout: timedelta | None = None,
+    saga_timeout: timedelta | None = None,
     required_steps: Iterable[str] = (),
     pivot: Callable[[Any], Call[Any, Any]] | None = None,
     then: Callable[[Any], Sequence[Call[Any, Any]]] | None = None,
@@ -85,6 +85,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
     labels: Mapping[str, str] | None = None,
     metadata: Mapping[str, str] | None = None,
     wait_timeout: timedelta | None = None,
+    timeout: timedelta | None = None,
     **options: Any,
 ) -> GraphRun:
     """Start or resume a graph whose nodes and tools add steps to one saga, with `current_saga()`.
@@ -100,7 +101,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         config: The graph's config, with a `thread_id`.
         saga_id: As for `SagaClient.start`. Each order on a thread needs its own.
         idle_timeout: The longest pause, and the time to resume after a crash. Required for a new saga.
-        timeout: The saga rolls back if the graph has not ended in this time. Required for a new saga.
+        saga_timeout: The saga rolls back if the graph has not ended in this time. Required for a new saga.
         required_steps: The saga rolls back unless each of these steps has succeeded. Later runs remember them.
         pivot: Builds, from the final state, a step that cannot be undone. If it is rejected, the saga rolls back.
         then: Builds the last steps, such as notifications. Each is retried until it succeeds.
@@ -108,6 +109,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         labels: As for `SagaClient.start`, up to 14.
         metadata: As for `SagaClient.start`.
         wait_timeout: As for `SagaClient.open`. It also limits the wait for another call.
+        timeout: An alias of `saga_timeout`.
         **options: Passed to `graph.ainvoke`, for example `context`. `durability="exit"` counts as "async".
 
     Raises:
@@ -126,6 +128,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         create=invocation.is_new,
         name=name,
         idle_timeout=idle_timeout,
+        saga_timeout=saga_timeout,
         timeout=timeout,
         wait_timeout=wait_timeout,
         labels={**(labels or {}), **invocation.labels},

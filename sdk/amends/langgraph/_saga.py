@@ -92,7 +92,7 @@ class GraphSaga(AttachedSaga):
         """Wait for the outcome of a saga that is already decided."""
         await self._wait(await self.read())
 
-    async def _call(self, name: str, method: Any, request: Any, **options: Any) -> Any:
+    async def _call(self, name: str, method: Any, request: Any = None, **options: Any) -> Any:
         self._running()
         if options.get("read_only"):
             read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message

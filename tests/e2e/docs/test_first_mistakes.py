@@ -69,7 +69,7 @@ def test_show_include_lets_protoc_find_the_annotations(tickets):
         ("input.seat", "input.price", "saga.input.price"),
         ("pb.PayRequest", "pb.HoldRequest", "takes tickets.v1.PayRequest, not "),
         ("Hold(seat=ticket.input.seat)", "Hold", "without its request"),
-        ("ticket.pivot(", "ticket.step(", "compensated_by(...)"),
+        ("ticket.pivot(", "ticket.step(", "pass compensation="),
     ],
 )
 def test_check_explains_saga_mistakes(tickets, right, wrong, advice):

@@ -139,7 +139,7 @@ trip.step("astray", method(Lodging.Astray, AstrayRequest, PayResponse)())
     ("line", "where", "said"),
     [
         ('trip.step("book", Book(guest=i.gest))', ":14", "has no field 'gest': did you mean 'guest'?"),
-        ('trip.step("pay", Pay())', ":trip", "step 'pay' can't be undone; call compensated_by(...)"),
+        ('trip.step("pay", Pay())', ":trip", "step 'pay' can't be undone; pass compensation="),
         ("Saga('x', input=str)", ":14", "pass a generated message class"),
     ],
     ids=["field", "undo", "input"],

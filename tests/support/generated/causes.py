@@ -113,7 +113,7 @@ class Causes:
         if self._kinds != {"down"} or self._hits(step, "down") or saga.runs or saga.commands or saga.policy == "HALT":
             return math.inf
         is_plain = not any(each.faults or each.behavior or each.undo_behavior or each.lookup for each in saga.steps)
-        budgets = {each.undo_retry if each.undo != "declared" else "" for each in saga.steps if each.form == "step"}
+        budgets = {each.undo_retry for each in saga.steps if each.form == "step"}
         is_alone = len(incidents) == len(self._scenario.sagas) == 1 and not self._scenario.capacity
         return SHORT_BUDGET_S + 2 * SLACK_S if is_plain and is_alone and budgets == {"short"} else math.inf
 

@@ -65,6 +65,7 @@ class Builder:
 
     def _call(self, step):
         action, chosen = options.action_of(step), options.action_options(step) | self._flow(step) | self._route(step)
+        chosen |= self._side_arguments(step)
         if step.items is None:
             added = getattr(self.built, step.form)(step.name, action(self._work(step)), **chosen)
         else:
@@ -80,9 +81,20 @@ class Builder:
         self._add_side_calls(step, added)
         return added
 
+    def _side_arguments(self, step):
+        """Return the compensation and the lookup, unless they need an option of the step's own methods."""
+        chosen = options.compensation_options(step) if step.form == "step" else {}
+        if step.form == "step" and step.undo == "filled" and is_protobuf(step):
+            is_plain = not (step.window_s or step.declares_guarantee or step.codes == "undo")
+            chosen |= given(compensation=is_plain and methods_of(step).refund)
+        is_plain = not (step.timeout_s or step.lookup_retry or step.declares_guarantee)
+        if step.lookup == "explicit" and is_plain:
+            chosen["lookup"] = options.lookup_call(step, self._script(step), self.built)
+        return chosen
+
     def _add_side_calls(self, step, added):
         script, guarantee = self._script(step), options.guarantee_of(step) if step.declares_guarantee else None
-        if step.form == "step" and step.undo != "declared":
+        if step.form == "step" and step.undo != "declared" and added.compensation is None:
             item = {} if step.items is None else {"item": added.item}
             call = options.undo_call(step, script, self.built, added.response, **item)
             if step.undo == "filled" and is_protobuf(step):
@@ -98,7 +110,7 @@ class Builder:
                     nothing_to_undo_codes=[StatusCode.OUT_OF_RANGE] if step.codes == "undo" else None,
                 ),
             )
-        if step.lookup == "explicit":
+        if step.lookup == "explicit" and added.lookup is None:
             added.looked_up_by(
                 options.lookup_call(step, script, self.built),
                 **given(timeout=seconds(step.timeout_s), retry=RETRIES[step.lookup_retry], guarantee=guarantee),
@@ -220,14 +232,14 @@ async def record_outcome(host, evidence):
 
 async def _outcome(client, evidence):
     saga, timeout = evidence.saga, given(timeout=seconds(evidence.saga.wait_timeout_s))
-    definition, order = build(saga)
+    (definition, order), wait = build(saga), given(wait_timeout=timeout.get("timeout"))
     if saga.waits_by == "run":
-        return await client.run(definition, order, saga_id=evidence.saga_id, **options.start_options(saga), **timeout)
+        return await client.run(definition, order, saga_id=evidence.saga_id, **options.start_options(saga), **wait)
     handle = await start(client, evidence)
     if saga.waits_by == "name":  # the first start registered the definition
         await start(client, evidence, by_name=True)
         chosen = {"saga_id": evidence.saga_id, "output": definition.output_class, **options.start_options(saga)}
-        return await client.run(saga.name, order, **chosen, **timeout)
+        return await client.run(saga.name, order, **chosen, **wait)
     if saga.waits_by == "watch":
         versions = [version async for version in handle.watch()]
         assert versions[-1].state != saga_pb2.Saga.STATE_RUNNING, "the watch ended before the saga"

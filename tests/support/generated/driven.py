@@ -6,7 +6,7 @@ from contextlib import nullcontext, suppress
 
 from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, StepRejected
 from tests.support.generated import options
-from tests.support.generated.options import RETRIES, given, seconds
+from tests.support.generated.options import given, seconds
 from tests.support.generated.participants import Undo, Work
 from tests.support.generated.services import methods_of, payload_of
 
@@ -72,10 +72,12 @@ class Program:
 
     def _open(self, client):
         saga, saga_id = self._saga, self._evidence.saga_id
-        chosen = options.saga_options(saga) | options.start_options(saga) | given(name=saga.name)
+        chosen = options.saga_options(saga, "saga_timeout") | options.start_options(saga) | given(name=saga.name)
         chosen |= given(idle_timeout=seconds(saga.idle_timeout_s), wait_timeout=seconds(saga.wait_timeout_s))
         if self._run.attach:
-            return client.attach(saga_id, create=self._run.attach == "create", **{"timeout": seconds(3_600)} | chosen)
+            return client.attach(
+                saga_id, create=self._run.attach == "create", **{"saga_timeout": seconds(3_600)} | chosen
+            )
         return client.open(saga_id, **given(resume=self._run.resume), **chosen)
 
     async def _program(self, client):
@@ -152,16 +154,19 @@ class Program:
         script, chosen = options.script_of(self._saga, step), options.action_options(step)
         if step.form == "read_only":
             chosen["read_only"] = True
-        elif step.undo != "declared":
-            chosen |= self._undo_options(step)
-            chosen["undo"] = {
+        else:
+            chosen |= options.compensation_options(step)
+            chosen["compensation"] = {
+                "declared": None,
                 "filled": methods_of(step).refund,
                 "by_key": options.undo_call(step, script, saga, None) if step.undo == "by_key" else None,
                 "ticket": lambda response: options.undo_call(step, script, saga, response),
             }[step.undo]
         if step.lookup == "explicit":
             chosen["lookup"] = options.lookup_call(step, script, saga)
-        receipt = await saga.call(step.name, options.action_of(step), payload_of(step, Work(script)), **chosen)
+        action, work = options.action_of(step), Work(script)
+        call = (action(work),) if step.declares_guarantee else (action, payload_of(step, work))  # both forms
+        receipt = await saga.call(step.name, *call, **chosen)
         self._requested.add(step.name)
         self._evidence.responses.append((step.name, receipt.ticket))
 
@@ -169,7 +174,7 @@ class Program:
         script, release = options.script_of(self._saga, step), methods_of(step).release
         undo = options.undo_call(step, script, saga, None) if step.undo == "by_key" else release
         chosen = given(timeout=seconds(step.timeout_s), participant=options.participant_of(step))
-        async with saga.effect(step.name, undo=undo, **chosen, **self._undo_options(step)) as effect:
+        async with saga.effect(step.name, compensation=undo, **chosen, **options.compensation_options(step)) as effect:
             if effect.recorded is None:
                 ticket = await self._post(step, effect, script.behavior_at(self._number + 1))
                 effect.done(payload_of(step, Undo(script, ticket)))
@@ -219,11 +224,6 @@ class Program:
         receipt = await saga.commit(pivot=pivot, then=deferred.values())
         if pivot is not None:
             self._evidence.responses.append((pivot.name, receipt.ticket))
-
-    @staticmethod
-    def _undo_options(step):
-        timeout, retry = seconds(step.undo_timeout_s), RETRIES[step.undo_retry]
-        return given(by_key=step.undo == "by_key", undo_timeout=timeout, undo_retry=retry)
 
 
 def _stages(steps):

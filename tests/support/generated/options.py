@@ -46,9 +46,9 @@ def script_of(saga, step):
     return Script(**shared, memory_s=memory_s, tenant=saga.tenant)
 
 
-def saga_options(saga):
+def saga_options(saga, timeout="timeout"):
     policy = CompensationFailurePolicy[saga.policy] if saga.policy else None
-    return given(timeout=seconds(saga.timeout_s), compensation_failure_policy=policy)
+    return given(**{timeout: seconds(saga.timeout_s)}, compensation_failure_policy=policy)
 
 
 def start_options(saga):
@@ -94,6 +94,11 @@ def action_options(step):
         on_unknown=OnUnknown[step.on_unknown] if step.on_unknown else None,
         settle_delay=seconds(step.settle_delay_s),
     )
+
+
+def compensation_options(step):
+    timeout, retry = seconds(step.undo_timeout_s), RETRIES[step.undo_retry]
+    return given(by_key=step.undo == "by_key", compensation_timeout=timeout, compensation_retry=retry)
 
 
 def undo_call(step, script, references, response, **fields):

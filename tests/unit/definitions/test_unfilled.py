@@ -48,13 +48,13 @@ def test_message_suggests_fixes() -> None:
     place, _, refund, stay = (fault.description for fault in caught.value.faults)
     assert place == (
         "nothing fills place: neither the action's response nor its request has a field of that name and type; "
-        "bind it (compensated_by(Vacate(place=...))), rename it, or leave it empty on purpose "
+        "bind it (compensation=Vacate(place=...)), rename it, or leave it empty on purpose "
         "(`default_value`; in Python Vacate(place=None)), or make it by_key"
     )
-    assert "compensated_by(Vacate(account=...))" in refund
+    assert "compensation=Vacate(account=...)" in refund
     assert stay == (
         "nothing fills booking_id: the action's request doesn't have a field of that name and type; "
-        "bind it (looked_up_by(FindStay(booking_id=...))), often to saga.action_key, rename it, or leave it empty on "
+        "bind it (lookup=FindStay(booking_id=...)), often to saga.action_key, rename it, or leave it empty on "
         "purpose (`default_value`; in Python FindStay(booking_id=None))"
     )
 

@@ -226,10 +226,10 @@ def _unfilled_message(name: str, choice: set[str], call: pb.Call, *, is_undo: bo
     method = call.method.rpartition("/")[2]
     what, field = (name, name) if choice == {name} else (f"oneof {name}", min(choice))
     origin = "neither the action's response nor its request has" if is_undo else "the action's request doesn't have"
-    builder_method = "compensated_by" if is_undo else "looked_up_by"
+    argument = "compensation" if is_undo else "lookup"
     often, or_else = ("", ", or make it by_key") if is_undo else (", often to saga.action_key", "")
     return (
         f"nothing fills {what}: {origin} a field of that name and type;"
-        f" bind it ({builder_method}({method}({field}=...)))"
+        f" bind it ({argument}={method}({field}=...))"
         f"{often}, rename it, or leave it empty on purpose (`default_value`; in Python {method}({field}=None)){or_else}"
     )

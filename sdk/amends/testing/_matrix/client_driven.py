@@ -7,7 +7,7 @@ module adds a crash of the client around each of its requests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from amends.testing._matrix.faults import Send
     from amends.testing._matrix.world import End, MatrixSpec, World
     from amends.testing._runtime.fault import CallSite
-    from amends.v1.saga_definition_pb2 import SagaDefinition
+    from amends.v1.saga_definition_pb2 import Step
     from amends_coordinator.bootstrap import Answer
 
 Program: TypeAlias = Callable[[SagaClient, Any], Awaitable[object]]
@@ -251,6 +251,6 @@ class _RecordingRequests(StepRequests):
         super().__init__(name)
         self._recording = recording
 
-    def build(self, fragment: Fragment) -> Prepared[SagaDefinition]:
+    def build(self, fragment: Fragment) -> Prepared[Sequence[Step]]:
         self._recording.built |= {step.name: step for step in fragment.steps_once_compensated or fragment.steps}
         return super().build(fragment)
