@@ -82,6 +82,7 @@ if TYPE_CHECKING:
         SyncRequireCaller,
         SyncStepInterceptor,
         TryLater,
+        WiringFault,
         current_step,
     )
     from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
@@ -168,6 +169,7 @@ __all__ = [
     "UnreadableAnswerError",
     "UnreadablePayloadError",
     "WaitTimeoutError",
+    "WiringFault",
     "WrongMessageError",
     "current_step",
     "is_one_of",

@@ -17,6 +17,7 @@ from amends.participant.errors import (
     NotStartedError,
     Rejected,
     TryLater,
+    WiringFault,
 )
 from amends.participant.registration import Announcer, SyncAnnouncer
 from amends.participant.server import ParticipantServer
@@ -42,6 +43,7 @@ __all__ = [
     "SyncRequireCaller",
     "SyncStepInterceptor",
     "TryLater",
+    "WiringFault",
     "current_step",
     "service_handler",
     "step_context",

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
 from amends._metadata import fit_metadata
-from amends.participant.errors import Rejected, TryLater
+from amends.participant.errors import OutcomeUnknownError, Rejected, TryLater
 
 log = logging.getLogger("amends.participant")
 
@@ -88,6 +88,8 @@ def aborted(text: str) -> Refusal:
 
 def masked(source: str, error: BaseException) -> Refusal:
     """Report an unexpected exception by type only. Its message stays in the participant's log."""
+    if isinstance(error, OutcomeUnknownError):
+        return status(grpc.StatusCode.UNKNOWN, str(error))
     return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
 
 

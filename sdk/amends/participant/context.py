@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple, NewType, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, NewType, Protocol, TypeVar, cast
 
 from google.protobuf import descriptor_pool, message_factory
 
@@ -101,6 +101,13 @@ class ServedCall(NamedTuple):
     threaded: bool
 
 
+class RemoteWrites(Protocol):
+    """The requests with side effects that a handler has sent through `amends.http`."""
+
+    def review(self, error: BaseException | None) -> BaseException | None:
+        """Return the exception that ends the call, given the handler's own. None means that it returned."""
+
+
 class CallState:
     """The mutable state of a call."""
 
@@ -110,6 +117,7 @@ class CallState:
     guard: Guard | SyncGuard | None = None
     served: ServedCall | None = None  # None if a test calls the handler directly
     stored_action: StoredAction | None = None
+    writes: RemoteWrites | None = None
 
 
 @dataclass(frozen=True, slots=True)

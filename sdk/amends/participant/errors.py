@@ -43,9 +43,11 @@ REFUSAL_CODES = frozenset(
 )
 """The status codes that prove a rejection, because gRPC libraries never generate them."""
 
+WIRING_CODES = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+
 
 class NotDone(BaseException):
-    """Base class of `Rejected` and `TryLater`: the handler did nothing for this call.
+    """Base class of `Rejected`, `TryLater` and `WiringFault`: the handler did nothing for this call.
 
     Like `asyncio.CancelledError`, it does not derive from `Exception`, so `except Exception` cannot turn a refusal into
     a success. `finally` and `with` blocks still run.
@@ -113,6 +115,30 @@ class TryLater(NotDone):
             raise TypeError(f"retry_after must be a timedelta, got {retry_after!r}")
         super().__init__(message)
         self.message, self.retry_after = str(message), retry_after
+
+
+class WiringFault(NotDone):
+    """Report a configuration error, such as a wrong API key: the handler did nothing, and someone must fix it.
+
+    Raise it only before any side effect. The coordinator retries until the call's `maximum_refusals` are spent. An
+    action that can still be rejected then rolls the saga back, and any other action or a compensation opens a dead
+    letter.
+
+    Args:
+        message: Text shown with the saga, truncated as for `Rejected`.
+        code: `UNIMPLEMENTED`, `PERMISSION_DENIED` or `UNAUTHENTICATED`. Any other code raises `ValueError`.
+    """
+
+    def __init__(self, message: str, *, code: grpc.StatusCode = grpc.StatusCode.UNIMPLEMENTED) -> None:
+        if code not in WIRING_CODES:
+            allowed = ", ".join(known.name for known in WIRING_CODES)
+            raise ValueError(f"{code!r} is not the code of a wiring fault: use a grpc.StatusCode from {allowed}")
+        super().__init__(message)
+        self.message, self.code = str(message), code
+
+
+class OutcomeUnknownError(AmendsError):
+    """An unknown outcome whose message holds no secret. Unlike other exceptions' messages, it is sent to the saga."""
 
 
 class NotInStep(AmendsError):

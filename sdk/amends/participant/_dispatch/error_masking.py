@@ -14,7 +14,7 @@ import grpc
 
 from amends.participant import _wire as wire
 from amends.participant._dispatch.step_calls import PROPAGATED, log
-from amends.participant.errors import Rejected, TryLater, refusal_in
+from amends.participant.errors import Rejected, TryLater, WiringFault, refusal_in
 
 if TYPE_CHECKING:
     Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
@@ -119,6 +119,8 @@ def _refusal(raised: BaseException, method: str, participant: str) -> wire.Refus
             return wire.rejected(rejection, participant=participant)
         case TryLater() as later:
             return wire.try_later(later)
+        case WiringFault() as fault:
+            return wire.status(fault.code, fault.message)
         case error:
             log.error("a stream or an interceptor of %s raised %s", method, type(error).__name__, exc_info=error)
             return wire.masked(f"a stream or an interceptor of {method}", error)

@@ -3,11 +3,12 @@
 1. The metadata identifies the step. An ordinary call has no step but is otherwise treated alike.
 2. The handler does not run if the participant is full (as `TryLater`), the metadata or request is malformed
    (`UNIMPLEMENTED`), or the key was used for another request (`ABORTED`). A duplicate waits for the running call.
-3. The handler runs with the current step and trace context set. Only the first four endings prove an outcome:
+3. The handler runs with the current step and trace context set. Only the first five endings prove an outcome:
 
    * It returns its response: OK, with `amends-abort-bin` if it called `abort_saga`.
    * It raises `Rejected`: a rejection code, with `ErrorInfo`.
    * It raises `TryLater`: `UNAVAILABLE` with `amends-executed: no`.
+   * It raises `WiringFault`: that exception's code.
    * It aborts or sets a code on its context: that status.
    * It raises anything else: logged, and sent as `UNKNOWN` without the message.
    * It returns a wrong value: logged, and sent as `INTERNAL`.
@@ -40,7 +41,7 @@ from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.tracing import StepSpan
 from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant.context import REPLAY, ServedCall, StepContext, is_rejection, step_context, step_of
-from amends.participant.errors import NotInStep, Rejected, TryLater, refusal_in, with_code
+from amends.participant.errors import NotInStep, Rejected, TryLater, WiringFault, refusal_in, with_code
 
 if TYPE_CHECKING:
     from amends.participant._dispatch.handler_contexts import HandlerContext
@@ -129,6 +130,9 @@ class StepCalls:
             return wire.rejected(rejection, participant=self.participant)
         except TryLater as later:
             return wire.try_later(later)
+        except WiringFault as fault:
+            log.warning("the handler of %s reported a wiring fault: %s%s", call.method.name, fault, _log_suffix(step))
+            return wire.status(fault.code, fault.message)
         except grpc.aio.AbortError:
             return _context_status(call.executor.context)
         except BaseException as error:  # libraries also raise BaseException subclasses
@@ -157,6 +161,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         returned = await _run_handler(call, step)
     except BaseException as raised:  # noqa: BLE001 - everything is raised again, below
         error = refusal_in(raised)
+    if step is not None and step.state.writes is not None:
+        error = step.state.writes.review(error)
     guard = step.state.guard if step is not None else None
     if guard is not None and step is not None:
         verdict = await _guarded(guard, call, step, returned, error)

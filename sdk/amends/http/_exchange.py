@@ -1,0 +1,195 @@
+"""Sends one request at most once and within a deadline, on a client that may be configured to do otherwise.
+
+The request goes through a shallow copy of the client, which shares its connections, cookies and authentication. The
+copy has two more event hooks, and the request has httpcore's `trace` extension:
+
+* The request hook stops an authentication flow that sends the request again. The flow may still renew its token.
+* The response hook records the response before the client's own hooks can raise.
+* The trace callback stops a transport that connects or sends again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import copy
+import threading
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import httpx
+
+ERROR_BODY_LIMIT_BYTES = 1 << 20
+"""How much is read of a response that is not 2xx. Its status counts even if its body never ends."""
+
+
+class StoppedError(Exception):
+    """The request must not be sent again, or after its deadline."""
+
+
+@dataclass(kw_only=True)
+class Exchange:
+    """One request, and what became of it.
+
+    Attributes:
+        arguments: Keyword arguments for the client's `request`.
+        timeout_s: The limit for the whole exchange, or None.
+        key: The idempotency key among the headers, or None.
+        began: The client passed a request to its transport. It may have been an authentication flow's.
+        written: The transport began to write the request. Only httpx's own transports report this.
+        response: The response, as soon as its headers arrived.
+        error: What ended the exchange early.
+    """
+
+    method: str
+    url: httpx.URL
+    arguments: Mapping[str, Any]
+    timeout_s: float | None
+    key: str | None
+    began: bool = False
+    written: bool = False
+    response: httpx.Response | None = None
+    error: BaseException | None = None
+    _request: httpx.Request | None = None
+    _ended: threading.Event = field(default_factory=threading.Event)
+
+    def on_request(self, request: httpx.Request) -> None:
+        """Let the request pass once."""
+        is_ours = self._is_ours(request)
+        if self._ended.is_set() or (is_ours and self._request is not None):
+            raise StoppedError
+        self.began = True
+        if is_ours:
+            self._request = request
+
+    def on_response(self, response: httpx.Response) -> bool:
+        """Record a response, and return whether it answers the request."""
+        if response.request is not self._request or self._ended.is_set():
+            return False
+        response.stream = _Body(response, self._ended)
+        self.response = response
+        return True
+
+    def on_trace(self, event: str, info: Mapping[str, Any]) -> None:
+        """Follow the transport, below any wrapper that retries."""
+        if event == "connection.retry.started":
+            raise httpx.ConnectError("the connection failed")
+        if self._request is None:
+            return  # an authentication flow's request that inherited the extension
+        if event.endswith(".send_request_headers.started") and info["request"].method != b"CONNECT":
+            if self.written or self._ended.is_set():
+                raise StoppedError
+            self.written = True
+        elif event.endswith(".receive_response_headers.complete") and self.written:
+            # A wrapper that retries discards this response. HTTP/1.1 reports four values, and HTTP/2 two.
+            head = info["return_value"]
+            status = next(each for each in head if isinstance(each, int))
+            if not httpx.codes.is_success(status):
+                self.response = httpx.Response(status, headers=head[-1], request=self._request)
+
+    def end(self, error: BaseException | None) -> None:
+        """Record the first ending. A thread that outlives the deadline then sends and reads nothing more."""
+        if not self._ended.is_set():
+            self.error = error
+            self._ended.set()
+
+    def _is_ours(self, request: httpx.Request) -> bool:
+        """An authentication flow may send a copy of the request, and requests of its own."""
+        is_same = (request.method, request.url.host, request.url.path) == (self.method, self.url.host, self.url.path)
+        return is_same or self.key in request.headers.values() or request.extensions.get("amends") is self
+
+
+def perform(client: httpx.Client | httpx.AsyncClient, exchange: Exchange) -> Coroutine[Any, Any, None]:
+    """Send a request and record the result in `exchange`. Every request of `amends.http` passes through here.
+
+    With a sync client the coroutine blocks and never suspends.
+    """
+    if isinstance(client, httpx.AsyncClient):
+        return _perform_async(copy.copy(client), exchange)
+    return _perform_sync(copy.copy(client), exchange)
+
+
+async def _perform_async(client: httpx.AsyncClient, exchange: Exchange) -> None:
+    async def on_request(request: httpx.Request) -> None:
+        exchange.on_request(request)
+
+    async def on_response(response: httpx.Response) -> None:
+        if exchange.on_response(response):
+            await response.aread()
+
+    async def on_trace(event: str, info: Mapping[str, Any]) -> None:
+        exchange.on_trace(event, info)
+
+    hooks = client.event_hooks
+    client.event_hooks = {"request": [*hooks["request"], on_request], "response": [on_response, *hooks["response"]]}
+    try:
+        async with asyncio.timeout(exchange.timeout_s):
+            await client.request(**exchange.arguments, extensions={"trace": on_trace, "amends": exchange})
+    except Exception as error:  # noqa: BLE001 - the caller classifies it
+        exchange.end(error)
+    else:
+        exchange.end(None)
+
+
+async def _perform_sync(client: httpx.Client, exchange: Exchange) -> None:
+    """Wait for a thread, because httpx times each read, and nothing can interrupt a response that drips."""
+
+    def on_response(response: httpx.Response) -> None:
+        if exchange.on_response(response):
+            response.read()
+
+    def run() -> None:
+        try:
+            client.request(**exchange.arguments, extensions={"trace": exchange.on_trace, "amends": exchange})
+        except BaseException as error:  # noqa: BLE001 - the caller classifies it
+            exchange.end(error)
+        else:
+            exchange.end(None)
+
+    hooks = client.event_hooks
+    client.event_hooks = {
+        "request": [*hooks["request"], exchange.on_request],
+        "response": [on_response, *hooks["response"]],
+    }
+    thread = threading.Thread(target=contextvars.copy_context().run, args=(run,), name="amends-http", daemon=True)
+    thread.start()
+    try:
+        thread.join(exchange.timeout_s)
+    finally:
+        exchange.end(TimeoutError())
+
+
+class _Body(httpx.SyncByteStream, httpx.AsyncByteStream):
+    """A response body that stops at the deadline. The body of an error also ends at a read error or the size limit."""
+
+    def __init__(self, response: httpx.Response, ended: threading.Event) -> None:
+        self._stream, self._ended, self._size = response.stream, ended, 0
+        self._tolerated = () if response.is_success else (httpx.TransportError,)
+
+    def __iter__(self) -> Iterator[bytes]:
+        with suppress(*self._tolerated):
+            for chunk in cast("httpx.SyncByteStream", self._stream):
+                yield chunk
+                if self._is_enough(chunk):
+                    return
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        with suppress(*self._tolerated):
+            async for chunk in cast("httpx.AsyncByteStream", self._stream):
+                yield chunk
+                if self._is_enough(chunk):
+                    return
+
+    def close(self) -> None:
+        cast("httpx.SyncByteStream", self._stream).close()
+
+    async def aclose(self) -> None:
+        await cast("httpx.AsyncByteStream", self._stream).aclose()
+
+    def _is_enough(self, chunk: bytes) -> bool:
+        if self._ended.is_set():
+            raise StoppedError
+        self._size += len(chunk)
+        return bool(self._tolerated) and self._size >= ERROR_BODY_LIMIT_BYTES

@@ -1,0 +1,148 @@
+"""The keyword arguments of `send`, and their validation."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import AsyncIterable, Callable, Collection, Iterable, Mapping, Sequence
+from datetime import timedelta
+from http import HTTPStatus
+from typing import Any, TypedDict, cast
+
+import httpx
+
+from amends._client.effect import SagaEffect
+
+KEY_HEADER = "Idempotency-Key"
+DEADLINE_HEADER = "Request-Timeout-Ms"
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
+HTTPX_OPTIONS = frozenset({"json", "data", "content", "files", "params", "auth"})
+"""The options that go to httpx unchanged."""
+
+_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")  # a method or a header name (RFC 9110)
+
+
+class SendOptions(TypedDict, total=False):
+    """The keyword arguments of `send`.
+
+    `json`, `data`, `content`, `files`, `params`, `headers`, `auth` and `timeout` mean what they mean in httpx.
+
+    Attributes:
+        rejected: The 4xx statuses that this API defines as refusals, each with its reason. Or a predicate, which gets
+            each 4xx response except 429. It returns whether the response is a refusal, or the refusal's reason.
+        sealed: The refusals that the API stores under the idempotency key, as statuses or a predicate. Only these count
+            after an attempt with an unknown outcome.
+        gone: A predicate that tells the API's own 404 or 410 from a proxy's. If it matches, a compensation gets the
+            response, and a lookup reports that the action has not run.
+        polled: Return a 202 response to an action, because the saga polls for the result.
+        name: Gives this write a key of its own. A handler needs one for each write but one. Use the same name for the
+            same write on every attempt.
+        use_action_key: Send the action's key, so that a compensation or lookup can repeat the action's request.
+        key_lifetime: How long the API remembers a key. A request that would repeat an older key is not sent.
+        key_header: The header for the key, "Idempotency-Key" by default. None sends no key.
+        deadline_header: The header for the milliseconds left, "Request-Timeout-Ms" by default. None sends none.
+        read_only: Whether the request changes nothing. By default that is true of GET, HEAD, OPTIONS and TRACE.
+        effect: The effect of a client-driven saga that this request performs.
+    """
+
+    rejected: Mapping[int, str] | Mapping[HTTPStatus, str] | Callable[[httpx.Response], bool | str | None] | None
+    sealed: Collection[int] | Callable[[httpx.Response], bool] | None
+    gone: Callable[[httpx.Response], bool] | None
+    polled: bool
+    name: str | None
+    use_action_key: bool
+    key_lifetime: timedelta | None
+    key_header: str | None
+    deadline_header: str | None
+    read_only: bool
+    effect: SagaEffect[Any] | None
+    json: Any
+    data: Mapping[str, Any] | None
+    content: str | bytes | Iterable[bytes] | AsyncIterable[bytes] | None
+    files: Mapping[str, Any] | Sequence[tuple[str, Any]] | None
+    params: Mapping[str, Any] | Sequence[tuple[str, Any]] | str | None
+    headers: Mapping[str, str] | Sequence[tuple[str, str]] | None
+    auth: httpx.Auth | tuple[str, str] | Callable[[httpx.Request], httpx.Request] | None
+    timeout: float | httpx.Timeout | None
+
+
+_TYPES: Mapping[str, type] = {
+    "polled": bool,
+    "use_action_key": bool,
+    "read_only": bool,
+    "name": str,
+    "key_header": str,
+    "deadline_header": str,
+    "key_lifetime": timedelta,
+    "effect": SagaEffect,
+}
+
+
+def check(method: object, options: SendOptions) -> None:
+    """Raise `TypeError` or `ValueError` for arguments that could report a false outcome."""
+    given = cast("Mapping[str, object]", options)
+    if not isinstance(method, str) or not _TOKEN.fullmatch(method):
+        raise ValueError('the second argument must be an HTTP method, such as "POST"')
+    if unknown := sorted(given.keys() - SendOptions.__annotations__.keys()):
+        raise TypeError(f"send() got an unexpected keyword argument {unknown[0]!r}")
+    for name, expected in _TYPES.items():
+        if given.get(name) is not None and not isinstance(given[name], expected):
+            raise TypeError(f"{name} must be a {expected.__name__}, got a {type(given[name]).__name__}")
+    _check_rejected(given.get("rejected"))
+    _check_sealed(given.get("sealed"))
+    if given.get("gone") is not None:
+        _check_predicate("gone", given["gone"], "a predicate, because a status cannot tell the API from a proxy")
+    _check_keys(options)
+
+
+def _check_keys(options: SendOptions) -> None:
+    key_header = options.get("key_header", KEY_HEADER)
+    for header in (key_header, options.get("deadline_header")):
+        if header is not None and not _TOKEN.fullmatch(header):
+            raise ValueError(f"{header!r} is not a header name")
+    if key_header is not None and key_header in httpx.Headers(options.get("headers")):
+        raise ValueError(
+            f"send() sets {key_header} itself: remove it from headers. Pass use_action_key=True for the action's key, "
+            "or key_header=None to send a key of your own"
+        )
+    if options.get("name") == "":
+        raise ValueError("name must not be empty")
+    if options.get("name") is not None and options.get("sealed") is not None:
+        raise ValueError("sealed cannot be used with name: a seal covers the whole step, not one of its writes")
+    if (lifetime := options.get("key_lifetime")) is not None:
+        if lifetime <= timedelta():
+            raise ValueError(f"key_lifetime must be positive, got {lifetime}")
+        if options.get("effect") is not None:
+            raise ValueError("key_lifetime cannot be used with effect: give the saga a shorter timeout instead")
+
+
+def _check_rejected(rejected: object) -> None:
+    if isinstance(rejected, Mapping):
+        for status, reason in cast("Mapping[object, object]", rejected).items():
+            _check_status("rejected", status)
+            if not isinstance(reason, str) or not reason:
+                raise TypeError(f'rejected needs a reason such as "SOLD_OUT" for status {status}, got {reason!r}')
+    elif rejected is not None:
+        _check_predicate("rejected", rejected, 'a predicate, or statuses with reasons such as {422: "SOLD_OUT"}')
+
+
+def _check_sealed(sealed: object) -> None:
+    if isinstance(sealed, Collection):
+        for status in cast("Collection[object]", sealed):
+            _check_status("sealed", status)
+    elif sealed is not None:
+        _check_predicate("sealed", sealed, "a predicate, or statuses such as {422}")
+
+
+def _check_status(argument: str, status: object) -> None:
+    if not isinstance(status, int):
+        raise TypeError(f"the statuses in {argument} must be integers, got {status!r}")
+    if not httpx.codes.is_client_error(status) or status == HTTPStatus.TOO_MANY_REQUESTS:
+        raise ValueError(f"{argument} lists status {status}, but only a 4xx status other than 429 can prove a refusal")
+
+
+def _check_predicate(argument: str, predicate: object, expected: str) -> None:
+    if not callable(predicate):
+        raise TypeError(f"{argument} must be {expected}; got a {type(predicate).__name__}")
+    if inspect.iscoroutinefunction(predicate):
+        raise TypeError(f"{argument} must be a sync function; the response's body is already read")

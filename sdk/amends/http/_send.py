@@ -1,0 +1,258 @@
+"""`send`: builds a request for the current step or effect, and raises or returns its outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import uuid
+from collections.abc import Coroutine
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, NoReturn, Unpack, cast, overload
+from weakref import WeakKeyDictionary
+
+import httpx
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from amends.http import _exchange
+from amends.http._options import DEADLINE_HEADER, HTTPX_OPTIONS, KEY_HEADER, SAFE_METHODS, SendOptions, check
+from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url
+from amends.http._writes import State, Write, Writes
+from amends.participant._dispatch.concurrency import run_sync
+from amends.participant.context import Direction, StepContext, current_step
+from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater
+
+if TYPE_CHECKING:
+    from amends._client.effect import SagaEffect
+
+REPLY_SHARE, MAX_REPLY_S = 0.1, 0.5
+"""The part of the remaining time that is kept for the reply to the coordinator."""
+CONNECT_SHARE = 0.9
+"""A connection attempt times out before the exchange does, so that the request counts as not sent."""
+
+_propagator = TraceContextTextMapPropagator()
+_lock = threading.Lock()
+_writes_of_effects: WeakKeyDictionary[SagaEffect[Any], Writes] = WeakKeyDictionary()
+
+
+@overload
+def send(
+    client: httpx.AsyncClient, method: str, url: httpx.URL | str, **options: Unpack[SendOptions]
+) -> Coroutine[Any, Any, httpx.Response]: ...
+@overload
+def send(client: httpx.Client, method: str, url: httpx.URL | str, **options: Unpack[SendOptions]) -> httpx.Response: ...
+def send(
+    client: httpx.AsyncClient | httpx.Client, method: str, url: httpx.URL | str, **options: Unpack[SendOptions]
+) -> Coroutine[Any, Any, httpx.Response] | httpx.Response:
+    """Send one request with the step's idempotency key, deadline and trace context. Await it for an `AsyncClient`.
+
+    The request is sent at most once, and no redirect is followed. Let the exceptions propagate: each reports its
+    outcome to the coordinator. In an effect, `StepRejected` replaces the first three.
+
+    Args:
+        client: An `httpx.AsyncClient`, or an `httpx.Client` in sync code.
+        method: The HTTP method.
+        url: The URL, which may be relative to the client's `base_url`.
+        **options: See `SendOptions`.
+
+    Returns:
+        A 2xx response whose body has been read. A compensation also gets a response that matches `gone`.
+
+    Raises:
+        HttpRejected: The response matches `rejected`.
+        TryLater: There was no connection, or the status is 429.
+        WiringFault: The URL is invalid, or the status is 401, 403 or 407.
+        HttpOutcomeUnknownError: Anything else happened, or the request failed after another write of this step.
+        NotInStep: No step is running, and `effect` is not given.
+        TypeError: An argument has the wrong type. Nothing was sent.
+        ValueError: An argument is invalid. Nothing was sent.
+    """
+    _check_client(client)
+    check(method, options)
+    sending = _Call(client, method.upper(), url, options).run()
+    return sending if isinstance(client, httpx.AsyncClient) else run_sync(sending)
+
+
+def _check_client(client: object) -> None:
+    if isinstance(client, httpx.AsyncClient):
+        return
+    if not isinstance(client, httpx.Client):
+        raise TypeError(f"the first argument must be an httpx.AsyncClient or httpx.Client, got {type(client)}")
+    with suppress(RuntimeError):  # no loop is running, as required
+        asyncio.get_running_loop()
+        raise TypeError("an httpx.Client would block the event loop: use httpx.AsyncClient, or make the handler sync")
+
+
+class _StepScope:
+    """A handler's call."""
+
+    def __init__(self, options: SendOptions) -> None:
+        try:
+            step = self._step = current_step()
+        except NotInStep:
+            raise NotInStep(
+                "amends.http.send works only in a step's handler, or with effect= in the block of saga.effect. Use "
+                "httpx directly elsewhere. A thread of your own needs contextvars.copy_context()"
+            ) from None
+        self._repeats_action = bool(options.get("use_action_key") and step.action_key_uuid)
+        self.direction = step.direction
+        self.key_uuid = (self._repeats_action and step.action_key_uuid) or step.key_uuid
+        with _lock:
+            if not isinstance(writes := step.state.writes, Writes):
+                writes = step.state.writes = Writes()
+        self.writes = writes
+
+    def remaining_s(self) -> float | None:
+        if self._step.state.answered:
+            raise NotInStep(f"the handler of step {self._step.step!r} has returned, so it cannot send a request")
+        remaining_s = self._step.time_remaining()
+        return remaining_s and remaining_s - min(remaining_s * REPLY_SHARE, MAX_REPLY_S)
+
+    def key_age(self) -> timedelta | None:
+        """Return how long ago the API may first have seen the key, or None if it has not."""
+        return _key_age(self._step, of_action=self._repeats_action)
+
+    def trace_headers(self) -> dict[str, str]:
+        sent = {"traceparent": self._step.traceparent, "tracestate": self._step.tracestate}
+        return _current_trace() or {name: value for name, value in sent.items() if value}
+
+    def refuse(self, refusal: NotDone) -> NoReturn:
+        raise refusal
+
+
+class _EffectScope:
+    """The block of a client-driven effect. Nothing retries it, so a request that did not run rejects it."""
+
+    def __init__(self, effect: SagaEffect[Any]) -> None:
+        self._effect, self.direction, self.key_uuid = effect, Direction.ACTION, effect.key_uuid
+        with _lock:
+            self.writes = _writes_of_effects.setdefault(effect, Writes())
+
+    def remaining_s(self) -> float | None:
+        if self.writes.closed:
+            raise NotInStep(f"the effect {self._effect.key} was rejected, so it cannot send a request")
+        return self._effect.remaining.total_seconds()
+
+    def key_age(self) -> timedelta | None:
+        return None
+
+    def trace_headers(self) -> dict[str, str]:
+        return _current_trace()
+
+    def refuse(self, refusal: NotDone) -> NoReturn:
+        self.writes.closed = True
+        self._effect.reject(f"{refusal.reason}: {refusal}" if isinstance(refusal, Rejected) else str(refusal))
+
+
+class _Call:
+    """One call of `send`. A write is recorded before `run` starts, so that a missing `await` is noticed."""
+
+    def __init__(
+        self, client: httpx.AsyncClient | httpx.Client, method: str, url: httpx.URL | str, options: SendOptions
+    ) -> None:
+        self._client, self._method, self._given_url, self._options = client, method, url, options
+        effect, name = options.get("effect"), options.get("name")
+        self._scope = _StepScope(options) if effect is None else _EffectScope(effect)
+        self._url = _absolute_url(client, url)
+        self._what = method if self._url is None else describe(method, self._url, name)
+        self._write: Write | None = None
+        self._key: str | None = None
+        self._state = State.NOT_DONE  # other calls see it when this one ends
+        if not options.get("read_only", method in SAFE_METHODS):
+            if options.get("key_header", KEY_HEADER) is not None:
+                key = self._scope.key_uuid
+                self._key = key if name is None else str(uuid.uuid5(uuid.UUID(key), name))
+            # A repr, because the caller may change the body's objects before the next call.
+            content = repr([method, self._url, *(options.get(each) for each in sorted(HTTPX_OPTIONS - {"auth"}))])
+            self._write = Write(self._what, self._key, hash(content))
+            self._scope.writes.add(self._write)
+
+    async def run(self) -> httpx.Response:
+        try:
+            result = await self._attempt()
+        finally:
+            if self._write is not None:
+                self._write.state = self._state
+        if isinstance(result, httpx.Response):
+            return result
+        if isinstance(result, NotDone):
+            result = self._scope.writes.doubt(result) or self._scope.refuse(result)
+        raise result
+
+    async def _attempt(self) -> Result:
+        timeout_s = self._scope.remaining_s()
+        if self._url is None:
+            return invalid_url(self._method)
+        if timeout_s is not None and timeout_s <= 0:
+            return TryLater(f"{self._what} was not sent: the step's deadline has passed")
+        if self._key_may_expire(timeout_s):
+            return HttpOutcomeUnknownError(
+                f"{self._what} was not sent: its idempotency key is older than key_lifetime, so the API could run it "
+                "a second time"
+            )
+        exchange = _exchange.Exchange(
+            method=self._method, url=self._url, arguments=self._arguments(timeout_s), timeout_s=timeout_s, key=self._key
+        )
+        try:
+            await _exchange.perform(self._client, exchange)
+        finally:
+            self._state = State.UNKNOWN if exchange.began else State.NOT_DONE
+        if exchange.error is not None and not exchange.began and not isinstance(exchange.error, httpx.HTTPError):
+            raise exchange.error  # the caller's mistake, such as a body that is not JSON
+        classifier = Classifier(self._what, self._scope.direction, self._options, is_write=self._write is not None)
+        result = classifier.classify(exchange)
+        if not isinstance(result, HttpOutcomeUnknownError):
+            self._state = State.NOT_DONE if isinstance(result, NotDone) else State.SUCCEEDED
+        return result
+
+    def _key_may_expire(self, timeout_s: float | None) -> bool:
+        lifetime = self._options.get("key_lifetime")
+        if lifetime is None or self._write is None or (age := self._scope.key_age()) is None:
+            return False
+        return age + timedelta(seconds=timeout_s or 0) >= lifetime
+
+    def _arguments(self, timeout_s: float | None) -> dict[str, Any]:
+        options = self._options
+        headers = httpx.Headers(self._scope.trace_headers())
+        headers.update(httpx.Headers(options.get("headers")))
+        if (key_header := options.get("key_header", KEY_HEADER)) and self._key:
+            headers[key_header] = self._key
+        if (deadline_header := options.get("deadline_header", DEADLINE_HEADER)) and timeout_s is not None:
+            headers[deadline_header] = str(max(1, int(timeout_s * 1000)))
+        timeout = _capped(httpx.Timeout(options.get("timeout", self._client.timeout)), timeout_s)
+        arguments = {name: value for name, value in cast("dict[str, Any]", options).items() if name in HTTPX_OPTIONS}
+        arguments.update(method=self._method, url=self._given_url, headers=headers, timeout=timeout)
+        return arguments | {"follow_redirects": False}
+
+
+def _absolute_url(client: httpx.AsyncClient | httpx.Client, url: httpx.URL | str) -> httpx.URL | None:
+    try:
+        absolute = client.build_request("GET", url).url
+        is_valid = absolute.host and 0 <= (absolute.port or 0) < 1 << 16
+    except (httpx.InvalidURL, ValueError):  # ValueError: a host name that IDNA cannot encode
+        return None
+    return absolute if is_valid else None
+
+
+def _capped(timeout: httpx.Timeout, limit_s: float | None) -> httpx.Timeout:
+    if limit_s is None:
+        return timeout
+
+    def cap(own_s: float | None, share: float = 1) -> float:
+        return limit_s * share if own_s is None else min(own_s, limit_s * share)
+
+    connect_s, pool_s = cap(timeout.connect, CONNECT_SHARE), cap(timeout.pool, CONNECT_SHARE)
+    return httpx.Timeout(connect=connect_s, pool=pool_s, read=cap(timeout.read), write=cap(timeout.write))
+
+
+def _key_age(step: StepContext, *, of_action: bool) -> timedelta | None:
+    if step.step_time is None or (step.attempt == 1 and not of_action):
+        return None
+    return datetime.now(UTC) - step.step_time
+
+
+def _current_trace() -> dict[str, str]:
+    """Return the W3C trace context. Baggage is left out, because the API may belong to a third party."""
+    headers: dict[str, str] = {}
+    _propagator.inject(headers)
+    return headers
