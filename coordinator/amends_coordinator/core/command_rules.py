@@ -27,7 +27,7 @@ from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.flow import record_signal, stop_flow
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import declared_name
-from amends_coordinator.core.model.plan import SignalPlan
+from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.saga import Failure, IndexedDeadLetters, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -310,7 +310,7 @@ def _terminate_forward(draft: Draft, step: StepPlan) -> None:
     if action is None:
         _park_terminated(draft, new_intent(draft, step, Direction.ACTION))
     elif action.state is IntentState.QUEUED or (
-        action.state is IntentState.WAITING and isinstance(step.form, SignalPlan)
+        action.state is IntentState.WAITING and isinstance(step.form, SignalPlan | SleepPlan)
     ):
         _park_terminated(draft, action)
     elif action.state in (IntentState.PENDING, IntentState.UNKNOWN):

@@ -16,8 +16,8 @@ from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, S
 from amends_coordinator.core.model.plan import ForEachPlan, Payloads, StepPlan
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
-    FORMAT,
     LAST_ATTEMPTS_KEPT,
+    RECOVERY_FORMAT,
     Attempt,
     DeadLetter,
     Failure,
@@ -34,6 +34,7 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
+from amends_coordinator.core.model.step_sets import ascending
 from amends_coordinator.core.transitions import IntentMove, SagaMove, move_intent, move_saga
 
 if TYPE_CHECKING:
@@ -170,9 +171,10 @@ class Draft(SagaView):
         if answer.reason and self.saga.client is not None:
             last = replace(last, reason=answer.reason)
         if last.barrier_missing and answer.outcome is Outcome.UNKNOWN:
-            self.change(unproven=True, format=FORMAT)
+            self.change(unproven=True)
+            self.require_format(RECOVERY_FORMAT)
         elif last.barrier_missing and answer.outcome is Outcome.SUCCEEDED:
-            self.change(format=FORMAT)  # the mark stays, because the barrier may have no row for this success
+            self.require_format(RECOVERY_FORMAT)  # the mark stays, because the barrier may have no row for this success
         elif last.barrier_missing or before:  # the latest attempt inherits the mark, because older ones are dropped
             last = replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
         attempts = (
@@ -192,6 +194,10 @@ class Draft(SagaView):
 
     def change(self, **changes: Unpack[SagaChanges]) -> None:
         self.saga = replace(self.saga, **changes)
+
+    def require_format(self, number: int) -> None:
+        """Keep nodes that do not know this format away from the saga."""
+        self.change(format=max(self.saga.format, number))
 
     def open_dead_letter(
         self,
@@ -249,6 +255,9 @@ class Draft(SagaView):
         rows_changed = self._changed or self._letters_changed or self._steps or saga != before
         if not rows_changed and due_time == before.due_time:
             return Decision(before, Records(), tuple(self._effects), changed=False)
+        progress_time = now if self._progressed else saga.progress_time
+        if self.plan.sleeps:
+            progress_time = max(now, end) if (end := self._sleep_end_time()) is not None else min(progress_time, now)
         changed, letters_changed = self._changed, self._letters_changed
         announced = tuple(map(changed.__getitem__, self._announced))
         records = Records(tuple(changed.values()), tuple(letters_changed.values()), announced, self._steps)
@@ -258,10 +267,23 @@ class Draft(SagaView):
             dead_letters=self.dead_letters,
             due_time=due_time,
             updated_time=now,
-            progress_time=now if self._progressed else saga.progress_time,
+            progress_time=progress_time,
             ended_time=now if saga.state.ended and saga.ended_time is None else saga.ended_time,
         )
         return Decision(decided, records, tuple(self._effects), changed=True)
+
+    def _sleep_end_time(self) -> Instant | None:
+        """Return when the next sleep ends, if every step that has started and is not done is a sleep."""
+        if self.saga.state is not SagaState.RUNNING or self.saga.abort_requested or self.dead_letters.open_count:
+            return None
+        index, times = self.index, list[Instant]()
+        for position in ascending(index.created & ~index.done):
+            action = self._row((self.plan.step_at(position).name, ACTION))
+            if action.step in self.plan.sleeps and action.next_attempt_time is not None:
+                times.append(action.next_attempt_time)
+            elif action.state is not IntentState.QUEUED:  # a step with an early signal has not started
+                return None
+        return min(times, default=None)
 
 
 def _trim_attempts(

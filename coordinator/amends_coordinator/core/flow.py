@@ -1,4 +1,4 @@
-"""Conditions, fan-out, undo-only steps and signals.
+"""Conditions, fan-out, undo-only steps, signals and sleeps.
 
 These rules make no call. They run before a decision announces anything and only mark actions as due, so a failure here
 can roll the saga back without withdrawing a call.
@@ -22,6 +22,7 @@ from amends_coordinator.core.model.plan import (
     PollPlan,
     SignalPlan,
     SingleCallPlan,
+    SleepPlan,
     UndoOnlyPlan,
     UnreadableResponseError,
 )
@@ -66,6 +67,8 @@ def _advance_step(draft: Draft, step: StepPlan) -> Failure | None:
         match step.form:
             case SignalPlan():
                 return _advance_wait(draft, step, step.form, action)
+            case SleepPlan():
+                _advance_sleep(draft, step.form, action)
             case ForEachPlan():
                 _advance_items(draft, step.form, action)
             case SingleCallPlan() | PollPlan() | UndoOnlyPlan():
@@ -94,6 +97,8 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
         CommandRefusedError: The step has another signal or can no longer use one.
     """
     saga, step = draft.saga, draft.plan.by_name[signal.step]
+    if not isinstance(step.form, SignalPlan):
+        raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} takes no signal")
     action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
     if action.response == signal.payload:
         return False
@@ -115,7 +120,8 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
 def _has_timed_out(draft: Draft, step: StepPlan, action: Intent, time: Instant) -> bool:
     """The driver may notice a timeout much later. A timeout that only opens a dead letter leaves the wait open."""
     is_late = action.state is WAITING and action.next_attempt_time is not None and action.next_attempt_time <= time
-    return is_late and (step.best_effort or not draft.plan.is_forward_only(step.name))
+    continues = isinstance(step.form, SignalPlan) and step.form.continues_on_timeout
+    return is_late and (continues or step.best_effort or not draft.plan.is_forward_only(step.name))
 
 
 def _queued(draft: Draft, step: StepPlan) -> Intent | None:
@@ -141,6 +147,11 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
             draft.move(action, IntentMove.COMPLETE)
         case SignalPlan():
             draft.move(action, IntentMove.WAIT, last_error="")
+            if step.form.continues_on_timeout and action.response is None:
+                _postpone_deadline(draft, step, step.form.timeout_us)
+        case SleepPlan():
+            draft.move(action, IntentMove.WAIT, last_error="")
+            _postpone_deadline(draft, step, step.form.duration_us)
         case ForEachPlan():
             if count > MAX_ITEMS:
                 message = f"the list has {count} items; the limit is {MAX_ITEMS}"
@@ -155,18 +166,38 @@ def _schedule(draft: Draft, action: Intent) -> None:
     draft.put(draft.move(action, IntentMove.START), next_attempt_time=draft.at.now)
 
 
+def _postpone_deadline(draft: Draft, step: StepPlan, delay_us: int) -> None:
+    """Past the point of no return, the saga's timeout only calls an operator, whom a planned delay does not need."""
+    deadline, now = draft.saga.deadline_time, draft.at.now
+    if draft.plan.is_forward_only(step.name) and now < deadline:
+        draft.change(deadline_time=Instant(min(deadline + delay_us, now + draft.plan.timeout_us)))
+
+
+def _start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:
+    """Return when a wait ends. The time is stored if the wait is new, or if a clock that was ahead set it."""
+    latest = Instant(draft.at.now + duration_us)
+    if action.next_attempt_time is not None and action.next_attempt_time <= latest:
+        return action.next_attempt_time
+    draft.put(action, next_attempt_time=latest)
+    return latest
+
+
+def _advance_sleep(draft: Draft, sleep: SleepPlan, action: Intent) -> None:
+    if guards.sleep_has_ended(_start_timer(draft, action, sleep.duration_us), draft.at.now):
+        draft.move(action, IntentMove.COMPLETE)
+
+
 def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Intent) -> Failure | None:
     """A stored signal was in time, so it wins over the timeout, however late the driver sees it (S12)."""
-    latest = Instant(draft.at.now + signal.timeout_us)
     if action.response is not None:
         if signal.rejects is not None and signal.rejects(action.response):
             return fail_step(draft, step, action, "SIGNAL_REJECTED", "the signal matches rejected_if")
         draft.move(action, IntentMove.COMPLETE)
-    elif action.next_attempt_time is None or action.next_attempt_time > latest:  # new, or set by a clock that was ahead
-        draft.put(action, next_attempt_time=latest)
-    elif action.next_attempt_time <= draft.at.now:
-        message = "no signal arrived within the step's timeout"
-        return fail_step(draft, step, action, "SIGNAL_TIMED_OUT", message, DeadLetterReason.BUDGET_SPENT)
+    elif _start_timer(draft, action, signal.timeout_us) <= draft.at.now:
+        if not signal.continues_on_timeout:
+            message = "no signal arrived within the step's timeout"
+            return fail_step(draft, step, action, "SIGNAL_TIMED_OUT", message, DeadLetterReason.BUDGET_SPENT)
+        draft.move(action, IntentMove.TIME_OUT)
     return None
 
 

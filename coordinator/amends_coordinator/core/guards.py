@@ -35,6 +35,11 @@ ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED}
 REFUSALS = frozenset({Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT})
 
 
+def sleep_has_ended(end_time: Instant, now: Instant) -> bool:
+    """Whether a sleep is over. No event but the passing of its time ends it."""
+    return end_time <= now
+
+
 def is_open(intent: Intent | None, event: AttemptEnded) -> bool:
     """Whether an answer belongs to the attempt in flight. An answer to attempt n never decides attempt n + 1."""
     return intent is not None and intent.in_flight and intent.attempt == event.attempt

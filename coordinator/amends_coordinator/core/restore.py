@@ -22,7 +22,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import FORMAT
+from amends_coordinator.core.model.saga import RECOVERY_FORMAT
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
 
 if TYPE_CHECKING:
@@ -50,7 +50,8 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
         return Instant(min(at.now, time + lost_us))
 
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
-    draft.change(unproven=with_doubt(saga).unproven, format=FORMAT)
+    draft.change(unproven=with_doubt(saga).unproven)
+    draft.require_format(RECOVERY_FORMAT)
     if saga.client is not None and guards.abort_applies(saga):
         draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)

@@ -16,7 +16,7 @@ from amends_coordinator.core.barrier import is_beyond_barrier, record_instances
 from amends_coordinator.core.budget import Charge, backoff_us, charge, stalled
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan, UnreadableResponseError
-from amends_coordinator.core.model.saga import FORMAT, Failure, Intent
+from amends_coordinator.core.model.saga import RECOVERY_FORMAT, Failure, Intent
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
 from amends_coordinator.core.transitions import IntentMove
 
@@ -328,7 +328,7 @@ def _decide_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | N
         draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)
         return None
     if guards.may_have_declined(step):
-        draft.change(format=FORMAT)
+        draft.require_format(RECOVERY_FORMAT)
     if not guards.can_compensate(step, action):
         draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)
     elif action.state is IntentState.PENDING:

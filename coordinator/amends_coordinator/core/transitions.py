@@ -33,7 +33,8 @@ class IntentMove(FastStrEnum):
     QUEUE = "an operator retried the step, or its signal arrived"
     START = "the step may run"
     SKIP = "the step's condition is false"
-    WAIT = "the step needs its signal or its items"
+    WAIT = "the step sleeps, or needs its signal or its items"
+    TIME_OUT = "a wait continues without its signal"
     COMPLETE = "the step is done without a call"
     FAIL = "a best-effort step did not succeed"
 
@@ -82,6 +83,7 @@ INTENT_TRANSITIONS: dict[tuple[IntentState, IntentMove], IntentState] = {
     (IntentState.QUEUED, IntentMove.PARK): IntentState.PARKED,
     (IntentState.QUEUED, IntentMove.DROP): IntentState.DROPPED,
     (IntentState.WAITING, IntentMove.COMPLETE): IntentState.SUCCEEDED,
+    (IntentState.WAITING, IntentMove.TIME_OUT): IntentState.TIMED_OUT,
     (IntentState.WAITING, IntentMove.REJECT): IntentState.REJECTED,
     (IntentState.WAITING, IntentMove.FAIL): IntentState.FAILED,
     (IntentState.WAITING, IntentMove.PARK): IntentState.PARKED,

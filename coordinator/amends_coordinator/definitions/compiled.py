@@ -23,7 +23,7 @@ from amends_coordinator.definitions.bindings.builders import (
 )
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.bindings.entry import entry_checks
-from amends_coordinator.definitions.bindings.flow import FlowReaders
+from amends_coordinator.definitions.bindings.flow import FlowReaders, check_single_answer
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Sender, complete
@@ -172,6 +172,8 @@ class CompiledDefinition:
     ) -> bytes:
         """Complete and reserialize a signal, or return the `stored` one if it is equal. Raises `PayloadError`."""
         waits = [each.name for each in self.plan.steps if isinstance(each.form, SignalPlan)]
+        if step in self.plan.sleeps:
+            raise PayloadError(f"step {step} is a sleep, which takes no signal; signals: {listing(waits)}", path="step")
         if step not in waits:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
         wanted = self._types[StepName(step), Direction.ACTION].response
@@ -185,17 +187,24 @@ class CompiledDefinition:
             raise PayloadError(f"the bytes are not a valid {wanted.full_name}", path="payload") from error
         if stored is not None and comparable(wanted, stored) == comparable(wanted, canonical):
             return stored
+        self._check_answers(StepName(step), parsed, "payload")
         self._entry_checks[step].check(parsed, gaps, "payload")
         return canonical
 
     def canonical_response(self, step: StepName, value: bytes) -> bytes:
         """Complete an action's response that an operator supplies, and that parses. Raises `PayloadError`."""
         kind = self.schema_of(step).message(self.response_type(step, Direction.ACTION))
-        if not form_of(kind):
-            return value
         parsed = message_class(kind).FromString(value)
-        complete(parsed, "response", sender=Sender.PYTHON)
-        return parsed.SerializePartialToString(deterministic=True)
+        if form_of(kind):
+            complete(parsed, "response", sender=Sender.PYTHON)
+            value = parsed.SerializePartialToString(deterministic=True)
+        self._check_answers(step, parsed, "response")
+        return value
+
+    def _check_answers(self, step: StepName, signal: Message, path: str) -> None:
+        wait = self.plan.by_name.get(step)
+        if wait is not None and isinstance(wait.form, SignalPlan) and wait.form.single_answer:
+            check_single_answer(signal, self._types[step, Direction.ACTION].response, path)
 
     def request_to_send(self, step: StepName, direction: Direction, request: bytes) -> tuple[bytes, Metadata]:
         """Return a stored request as its participant receives it, with the headers that belong to it."""
@@ -262,7 +271,7 @@ def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:
 
 def calls_of(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
     """Yield the calls that a step has."""
-    if not (step.undo_only or step.HasField("signal")):
+    if not (step.undo_only or step.HasField("signal") or step.HasField("sleep")):
         yield Direction.ACTION, step.action
     if step.HasField("compensation"):
         yield Direction.COMPENSATION, step.compensation

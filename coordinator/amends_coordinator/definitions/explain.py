@@ -123,7 +123,7 @@ def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> I
             lookup=_call(step.lookup, schema) if step.HasField("lookup") else None,
             guarantee=planned.guarantee,
             key=_key(step, planned) if step.HasField("action") else "",
-            participant="" if step.HasField("signal") else _participant(step),
+            participant="" if step.HasField("signal") or step.HasField("sleep") else _participant(step),
             when_unknown=tuple(when_unknown(planned, plan)) if step.HasField("action") else (),
             flow=tuple(_flow(step, plan)),
         )
@@ -142,7 +142,11 @@ def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
         yield f"once per item of {items}, {step.for_each.concurrency} at a time, for at most {MAX_ITEMS} items"
     if step.HasField("signal"):
         timeout = readable(step.signal.timeout.ToMicroseconds())
-        yield f"waits for a {step.signal.message_type} signal; after {timeout} {failure}"
+        answer = " with exactly one answer" if step.signal.single_answer else ""
+        then = "the saga continues without it" if step.signal.continue_on_timeout else failure
+        yield f"waits for a {step.signal.message_type} signal{answer}; after {timeout} {then}"
+    if step.HasField("sleep"):
+        yield f"sleeps for {readable(step.sleep.ToMicroseconds())}"
     if step.signal.HasField("rejected_if"):
         yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
     if step.action.HasField("rejected_if"):
@@ -156,6 +160,8 @@ def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
 
 def condition_text(condition: pb.Condition) -> str:
     """Describe a condition, such as "input.car is set"."""
+    if condition.timed_out:
+        return f"{condition.timed_out} {'did not time' if condition.negated else 'timed'} out"
     field = f"response.{condition.response}" if condition.response else _origin(as_binding(condition))
     test = "set" if condition.present else " or ".join(map(clip, condition.values)) or "true"
     return f"{field} is {'not ' if condition.negated else ''}{test}"

@@ -22,6 +22,7 @@ from amends_coordinator.core.model.plan import (
     PollPlan,
     RetryPlan,
     SignalPlan,
+    SleepPlan,
     StepPlan,
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
@@ -66,7 +67,8 @@ def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str
 
 
 def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
-    kind = StepKind(pb.StepKind.Name(step.kind).removeprefix("STEP_KIND_"))
+    number = pb.STEP_KIND_READ_ONLY if step.kind == pb.STEP_KIND_WAIT else step.kind
+    kind = StepKind(pb.StepKind.Name(number).removeprefix("STEP_KIND_"))
     guarantee = _guarantee(step)
     has_lookup = step.HasField("lookup")
     on_unknown = step.on_unknown or pb.ON_UNKNOWN_COMPENSATE
@@ -98,7 +100,15 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
     elif step.HasField("signal"):
         signal, message = step.signal, schema.message(step.signal.message_type)
         rejects = response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None
-        plan = replace(plan, form=SignalPlan(timeout_us=signal.timeout.ToMicroseconds(), rejects=rejects))
+        form = SignalPlan(
+            timeout_us=signal.timeout.ToMicroseconds(),
+            rejects=rejects,
+            single_answer=signal.single_answer,
+            continues_on_timeout=signal.continue_on_timeout,
+        )
+        plan = replace(plan, form=form)
+    elif step.HasField("sleep"):
+        plan = replace(plan, form=SleepPlan(duration_us=step.sleep.ToMicroseconds()))
     if step.HasField("for_each"):
         items = flow.items(step.name)
         plan = plan.fanned_out(step.for_each.concurrency, lambda payloads: len(items(payloads)))

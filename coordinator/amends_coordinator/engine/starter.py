@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.saga import WAIT_FORMAT, Saga
 from amends_coordinator.engine.execution.quotas import QuotaReservation, quota_names
 from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
@@ -187,6 +187,7 @@ class Starter:
             tracestate=request.tracestate,
             baggage=request.baggage,
             metadata=request.metadata,
+            format=WAIT_FORMAT if plan.needs_wait_format else 1,
         )
 
     async def _insert(

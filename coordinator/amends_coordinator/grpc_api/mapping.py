@@ -14,6 +14,7 @@ from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.redaction import redact, redacted
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.plan import SleepPlan
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -127,7 +128,11 @@ def _write_times(message: saga_pb2.Saga, stored: StoredSaga) -> None:
         _write_time(message.due_time, saga.due_time)
     _write_time(message.create_time, saga.created_time)
     _write_time(message.update_time, saga.updated_time)
-    _write_time(message.progress_time, saga.progress_time)
+    if (sleep_end_time := saga.sleep_end_time) is None:
+        _write_time(message.progress_time, saga.progress_time)
+    else:
+        _write_time(message.progress_time, saga.updated_time)
+        _write_time(message.sleep_end_time, sleep_end_time)
     if saga.ended_time is not None:
         _write_time(message.end_time, saga.ended_time)
     _write_time(message.deadline_time, saga.deadline_time)
@@ -228,6 +233,8 @@ def intent_message(
     )
     if isinstance(stored.saga.plan, ClientPlan):
         message.template_version = stored.saga.plan.added[intent.step].template.version
+    elif isinstance(form := stored.saga.plan.by_name[intent.step].form, SleepPlan):
+        message.sleep_duration.FromMicroseconds(form.duration_us)
     if intent.attempt and not intent.by_client:  # zero attempts means that the request could not be built
         request_type = definition.request_type(intent.step, intent.direction)
         _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))

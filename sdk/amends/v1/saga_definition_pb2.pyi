@@ -65,6 +65,10 @@ class _StepKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StepKind.Val
     """The point of no return: once it succeeds, the saga cannot roll back. At most one per saga."""
     STEP_KIND_RETRIABLE: _StepKind.ValueType  # 4
     """Retried until it succeeds. Follows the pivot or, without one, every compensatable step."""
+    STEP_KIND_WAIT: _StepKind.ValueType  # 5
+    """A read-only step with `sleep`, `single_answer` or `continue_on_timeout`. Registration sets this kind, so that an
+    older coordinator on the same ledger refuses the definition instead of ignoring those fields.
+    """
 
 class StepKind(_StepKind, metaclass=_StepKindEnumTypeWrapper):
     """A step's role relative to the point of no return."""
@@ -79,6 +83,10 @@ STEP_KIND_PIVOT: StepKind.ValueType  # 3
 """The point of no return: once it succeeds, the saga cannot roll back. At most one per saga."""
 STEP_KIND_RETRIABLE: StepKind.ValueType  # 4
 """Retried until it succeeds. Follows the pivot or, without one, every compensatable step."""
+STEP_KIND_WAIT: StepKind.ValueType  # 5
+"""A read-only step with `sleep`, `single_answer` or `continue_on_timeout`. Registration sets this kind, so that an
+older coordinator on the same ledger refuses the definition instead of ignoring those fields.
+"""
 Global___StepKind: _TypeAlias = StepKind  # noqa: Y015
 
 class _CompensationFailurePolicy:
@@ -280,10 +288,13 @@ class Step(_message.Message):
     UNDO_ONLY_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     POLL_FIELD_NUMBER: _builtins.int
+    SLEEP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_]{0,63}`, unique in the definition. Required."""
     kind: Global___StepKind.ValueType
-    """The kind of step. Unset: `STEP_KIND_READ_ONLY` with `signal` or `poll`, otherwise `STEP_KIND_COMPENSATABLE`."""
+    """The kind of step. Unset: `STEP_KIND_READ_ONLY` with `signal`, `sleep` or `poll`, otherwise
+    `STEP_KIND_COMPENSATABLE`.
+    """
     participant: _builtins.str
     """The participant to call, `[a-z][a-z0-9_-]{0,63}`. Empty: the one from `participant_input`, or else the only
     participant that serves the method's service.
@@ -321,7 +332,7 @@ class Step(_message.Message):
 
     @_builtins.property
     def action(self) -> Global___Call:
-        """The forward call. Required, except with `undo_only` or `signal`."""
+        """The forward call. Required, except with `undo_only`, `signal` or `sleep`."""
 
     @_builtins.property
     def compensation(self) -> Global___Call:
@@ -358,6 +369,12 @@ class Step(_message.Message):
     def poll(self) -> Global___Poll:
         """Repeats the action until its response reports completion. The step is read-only. Optional."""
 
+    @_builtins.property
+    def sleep(self) -> _duration_pb2.Duration:
+        """The step makes no call, takes no signal, and succeeds this long after it starts. It is read-only and has no
+        response. At least 1 ms. The sleeps along one path must total less than the saga's timeout. Optional.
+        """
+
     def __init__(
         self,
         *,
@@ -380,10 +397,11 @@ class Step(_message.Message):
         undo_only: _builtins.bool = ...,
         signal: Global___Signal | None = ...,
         poll: Global___Poll | None = ...,
+        sleep: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "compensation", b"compensation", "for_each", b"for_each", "lookup", b"lookup", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "when", b"when"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "compensation", b"compensation", "for_each", b"for_each", "lookup", b"lookup", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "sleep", b"sleep", "when", b"when"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "after_none", b"after_none", "at_most_once", b"at_most_once", "best_effort", b"best_effort", "compensation", b"compensation", "for_each", b"for_each", "guarantee", b"guarantee", "kind", b"kind", "lookup", b"lookup", "name", b"name", "on_unknown", b"on_unknown", "participant", b"participant", "participant_input", b"participant_input", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "undo_only", b"undo_only", "when", b"when"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "after_none", b"after_none", "at_most_once", b"at_most_once", "best_effort", b"best_effort", "compensation", b"compensation", "for_each", b"for_each", "guarantee", b"guarantee", "kind", b"kind", "lookup", b"lookup", "name", b"name", "on_unknown", b"on_unknown", "participant", b"participant", "participant_input", b"participant_input", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "sleep", b"sleep", "undo_only", b"undo_only", "when", b"when"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -398,6 +416,7 @@ class Condition(_message.Message):
     INPUT_FIELD_NUMBER: _builtins.int
     STEP_RESPONSE_FIELD_NUMBER: _builtins.int
     RESPONSE_FIELD_NUMBER: _builtins.int
+    TIMED_OUT_FIELD_NUMBER: _builtins.int
     PRESENT_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     NEGATED_FIELD_NUMBER: _builtins.int
@@ -405,6 +424,8 @@ class Condition(_message.Message):
     """Dotted path of a field of the saga's input. Only in `Step.when`."""
     response: _builtins.str
     """Dotted path of a field of the response or signal under test. Not in `Step.when`."""
+    timed_out: _builtins.str
+    """Name of a dependency with `continue_on_timeout`. Tests that its wait timed out. Only in `Step.when`."""
     present: _builtins.bool
     """Tests that the field is set. A field without presence must be non-empty or non-zero."""
     negated: _builtins.bool
@@ -425,15 +446,16 @@ class Condition(_message.Message):
         input: _builtins.str = ...,
         step_response: Global___StepField | None = ...,
         response: _builtins.str = ...,
+        timed_out: _builtins.str = ...,
         present: _builtins.bool = ...,
         values: _abc.Iterable[_builtins.str] | None = ...,
         negated: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "response", b"response", "source", b"source", "step_response", b"step_response"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "response", b"response", "source", b"source", "step_response", b"step_response", "timed_out", b"timed_out"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "negated", b"negated", "present", b"present", "response", b"response", "source", b"source", "step_response", b"step_response", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "negated", b"negated", "present", b"present", "response", b"response", "source", b"source", "step_response", b"step_response", "timed_out", b"timed_out", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["input", "step_response", "response"]  # noqa: Y015
+    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["input", "step_response", "response", "timed_out"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_source) -> _WhichOneofReturnType_source | None: ...
 
@@ -485,8 +507,18 @@ class Signal(_message.Message):
     MESSAGE_TYPE_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
     REJECTED_IF_FIELD_NUMBER: _builtins.int
+    SINGLE_ANSWER_FIELD_NUMBER: _builtins.int
+    CONTINUE_ON_TIMEOUT_FIELD_NUMBER: _builtins.int
     message_type: _builtins.str
     """Full name of the message type. Required."""
+    single_answer: _builtins.bool
+    """A signal must set exactly one answer. The answers are the members of the message's oneof, or else its fields with
+    presence. In a Python class they are the fields that may be None.
+    """
+    continue_on_timeout: _builtins.bool
+    """On its timeout the step becomes `STATE_TIMED_OUT`, has no response, and the saga continues. Requires `timeout`,
+    which counts like a `Step.sleep` against the saga's timeout.
+    """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """How long to wait once the step's dependencies are done. The step is then rejected or, past the point of no return,
@@ -503,10 +535,12 @@ class Signal(_message.Message):
         message_type: _builtins.str = ...,
         timeout: _duration_pb2.Duration | None = ...,
         rejected_if: Global___Condition | None = ...,
+        single_answer: _builtins.bool = ...,
+        continue_on_timeout: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rejected_if", b"rejected_if", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_type", b"message_type", "rejected_if", b"rejected_if", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_on_timeout", b"continue_on_timeout", "message_type", b"message_type", "rejected_if", b"rejected_if", "single_answer", b"single_answer", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -147,7 +147,9 @@ class Saga(_message.Message):
         STATE_RUNNING: Saga._State.ValueType  # 1
         """Steps are running. Includes a saga that waits for an operator past its point of no return."""
         STATE_COMMITTED: Saga._State.ValueType  # 2
-        """Final: every step succeeded, was skipped, was resolved by an operator, or is best-effort and failed."""
+        """Final: every step succeeded, was skipped, continued on its timeout, was resolved by an operator, or is
+        best-effort and failed.
+        """
         STATE_COMPENSATING: Saga._State.ValueType  # 3
         """The saga is rolling back."""
         STATE_COMPENSATED: Saga._State.ValueType  # 4
@@ -163,7 +165,9 @@ class Saga(_message.Message):
     STATE_RUNNING: Saga.State.ValueType  # 1
     """Steps are running. Includes a saga that waits for an operator past its point of no return."""
     STATE_COMMITTED: Saga.State.ValueType  # 2
-    """Final: every step succeeded, was skipped, was resolved by an operator, or is best-effort and failed."""
+    """Final: every step succeeded, was skipped, continued on its timeout, was resolved by an operator, or is
+    best-effort and failed.
+    """
     STATE_COMPENSATING: Saga.State.ValueType  # 3
     """The saga is rolling back."""
     STATE_COMPENSATED: Saga.State.ValueType  # 4
@@ -245,6 +249,7 @@ class Saga(_message.Message):
     METADATA_FIELD_NUMBER: _builtins.int
     PAUSE_TIME_FIELD_NUMBER: _builtins.int
     OMITTED_INTENT_COUNT_FIELD_NUMBER: _builtins.int
+    SLEEP_END_TIME_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -358,6 +363,10 @@ class Saga(_message.Message):
         and moves `deadline_time` by the time since.
         """
 
+    @_builtins.property
+    def sleep_end_time(self) -> _timestamp_pb2.Timestamp:
+        """When the saga's next sleep ends, if it does nothing but sleep. Such a saga is not stalled before that time."""
+
     def __init__(
         self,
         *,
@@ -395,10 +404,11 @@ class Saga(_message.Message):
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         pause_time: _timestamp_pb2.Timestamp | None = ...,
         omitted_intent_count: _builtins.int = ...,
+        sleep_end_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -540,9 +550,11 @@ class Intent(_message.Message):
         STATE_FAILED: Intent._State.ValueType  # 10
         """A best-effort step did not succeed, and the saga continued. It may have taken effect if an attempt was unknown."""
         STATE_WAITING: Intent._State.ValueType  # 11
-        """The step waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
+        """The step sleeps or waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
         STATE_QUEUED: Intent._State.ValueType  # 12
         """The step has not started: its signal arrived early, or an operator retried it."""
+        STATE_TIMED_OUT: Intent._State.ValueType  # 13
+        """No signal arrived within the timeout of a step with `continue_on_timeout`. The step did not fail."""
 
     class State(_State, metaclass=_StateEnumTypeWrapper):
         """The state of a call."""
@@ -570,9 +582,11 @@ class Intent(_message.Message):
     STATE_FAILED: Intent.State.ValueType  # 10
     """A best-effort step did not succeed, and the saga continued. It may have taken effect if an attempt was unknown."""
     STATE_WAITING: Intent.State.ValueType  # 11
-    """The step waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
+    """The step sleeps or waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
     STATE_QUEUED: Intent.State.ValueType  # 12
     """The step has not started: its signal arrived early, or an operator retried it."""
+    STATE_TIMED_OUT: Intent.State.ValueType  # 13
+    """No signal arrived within the timeout of a step with `continue_on_timeout`. The step did not fail."""
 
     @_typing.final
     class AttemptsLeftOutEntry(_message.Message):
@@ -613,6 +627,7 @@ class Intent(_message.Message):
     RESOLVED_BY_FIELD_NUMBER: _builtins.int
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     TEMPLATE_VERSION_FIELD_NUMBER: _builtins.int
+    SLEEP_DURATION_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """Name of the step."""
     direction: Global___Direction.ValueType
@@ -669,6 +684,10 @@ class Intent(_message.Message):
     def update_time(self) -> _timestamp_pb2.Timestamp:
         """When the intent was last written."""
 
+    @_builtins.property
+    def sleep_duration(self) -> _duration_pb2.Duration:
+        """Set if the step is a sleep: how long it sleeps."""
+
     def __init__(
         self,
         *,
@@ -691,10 +710,11 @@ class Intent(_message.Message):
         resolved_by: _builtins.str = ...,
         participant: _builtins.str = ...,
         template_version: _builtins.str = ...,
+        sleep_duration: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "next_attempt_time", b"next_attempt_time", "request", b"request", "response", b"response", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "next_attempt_time", b"next_attempt_time", "request", b"request", "response", b"response", "sleep_duration", b"sleep_duration", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "sleep_duration", b"sleep_duration", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -525,7 +525,9 @@ class ListSagasRequest(_message.Message):
 
     @_builtins.property
     def stalled_for(self) -> _duration_pb2.Duration:
-        """Only sagas with pending work and no progress (`Saga.progress_time`) for at least this long. Optional."""
+        """Only sagas with pending work and no progress (`Saga.progress_time`) for at least this long. A sleep counts
+        as progress until `Saga.sleep_end_time`. Optional.
+        """
 
     def __init__(
         self,

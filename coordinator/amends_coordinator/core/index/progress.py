@@ -32,7 +32,7 @@ class Timer(FastStrEnum):
     DEADLINE = "calls in flight, by their deadline"
     KEY_EXPIRY = "unsettled calls in backoff, by the end of their idempotency window"
     EFFECT = "pending effects: first those whose attempt is closed, then the others by their deadline"
-    SIGNAL = "waits for a signal, by their timeout"
+    SIGNAL = "sleeps and waits for a signal, by their end"
     BEST_EFFORT = "pending calls of best-effort steps"
 
 

@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
 
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, Metadata, StepName, declared_name
-from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
+from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, IntentState, OnUnknown, StepKind
 from amends_coordinator.core.model.step_sets import StepSet
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ NO_CALL = CallPlan(
     timeout_us=0,
     retry=RetryPlan(initial_delay_us=0, maximum_delay_us=0, total_timeout_us=0, maximum_refusals=0),
 )
-"""The action of an undo-only step, a wait, or a fan-out as a whole."""
+"""The action of an undo-only step, a wait, a sleep, or a fan-out as a whole."""
 
 
 class StoredCall(Protocol):
@@ -109,6 +109,8 @@ class StoredCall(Protocol):
     def response(self) -> bytes | None: ...
     @property
     def bypassed(self) -> bool: ...
+    @property
+    def state(self) -> IntentState: ...
     @property
     def item_count(self) -> int: ...
 
@@ -145,6 +147,15 @@ class SignalPlan:
 
     timeout_us: int
     rejects: Callable[[bytes], bool] | None = field(default=None, compare=False)
+    single_answer: bool = False
+    continues_on_timeout: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SleepPlan:
+    """A wait that takes no signal and succeeds when its time is up."""
+
+    duration_us: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,7 +167,7 @@ class PollPlan:
     until: str = ""
 
 
-StepForm: TypeAlias = SingleCallPlan | PollPlan | SignalPlan | UndoOnlyPlan | ForEachPlan
+StepForm: TypeAlias = SingleCallPlan | PollPlan | SignalPlan | SleepPlan | UndoOnlyPlan | ForEachPlan
 """How a step runs. A `match` on a form ends in `assert_never`, so that the type checker finds a missing case."""
 
 SINGLE_CALL, UNDO_ONLY = SingleCallPlan(), UndoOnlyPlan()
@@ -203,7 +214,7 @@ class StepPlan:
     @property
     def has_timer(self) -> bool:
         """Whether the step can end by time alone, without an answer."""
-        return self.best_effort or isinstance(self.form, SignalPlan)
+        return self.best_effort or isinstance(self.form, SignalPlan | SleepPlan)
 
     @property
     def has_action(self) -> bool:
@@ -211,7 +222,7 @@ class StepPlan:
         match self.form:
             case SingleCallPlan() | PollPlan():
                 return True
-            case SignalPlan() | UndoOnlyPlan() | ForEachPlan():
+            case SignalPlan() | SleepPlan() | UndoOnlyPlan() | ForEachPlan():
                 return False
             case _:
                 assert_never(self.form)
@@ -222,7 +233,7 @@ class StepPlan:
         match self.form:
             case ForEachPlan():
                 return self.form.item
-            case SingleCallPlan() | PollPlan() | SignalPlan() | UndoOnlyPlan():
+            case SingleCallPlan() | PollPlan() | SignalPlan() | SleepPlan() | UndoOnlyPlan():
                 return self
             case _:
                 assert_never(self.form)
@@ -405,6 +416,15 @@ class Plan:
     @cached_property
     def has_timers(self) -> bool:
         return any(step.has_timer for step in self.by_name.values())
+
+    @cached_property
+    def sleeps(self) -> frozenset[StepName]:
+        return frozenset(step.name for step in self.steps if isinstance(step.form, SleepPlan))
+
+    @cached_property
+    def needs_wait_format(self) -> bool:
+        waits = (step.form for step in self.steps if isinstance(step.form, SignalPlan))
+        return bool(self.sleeps) or any(wait.single_answer or wait.continues_on_timeout for wait in waits)
 
     @cached_property
     def starts_with_timer(self) -> bool:

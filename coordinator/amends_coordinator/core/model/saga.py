@@ -32,17 +32,22 @@ if TYPE_CHECKING:
 FIRST_ATTEMPTS_KEPT = 5
 LAST_ATTEMPTS_KEPT = 20
 
-FORMAT = 2
+FORMAT = 3
 """The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
 
-A saga has format 1 until it needs a rule that older nodes lack. Format 2 adds the replay, the conditional compensation,
-`Attempt.barrier_missing` and everything in `core.restore`.
+A saga has format 1 until it needs a rule that older nodes lack.
 """
+
+RECOVERY_FORMAT = 2
+"""Adds the replay, the conditional compensation, `Attempt.barrier_missing` and everything in `core.restore`."""
+
+WAIT_FORMAT = 3
+"""Adds sleeps, waits for the first of several answers, and waits that continue on their timeout."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
 
-_BYPASSED = frozenset({IntentState.SKIPPED, IntentState.FAILED})
+_BYPASSED = frozenset({IntentState.SKIPPED, IntentState.FAILED, IntentState.TIMED_OUT})
 STEP_DONE = _BYPASSED | {IntentState.SUCCEEDED, IntentState.RESOLVED}
 """The states of an action that counts as done."""
 
@@ -99,7 +104,7 @@ class Intent(Struct, frozen=True, kw_only=True):
         participant: The target of the latest attempt, or "" if none or several serve the method.
         attempt: The latest attempt's number, from 1. It is 0 if none was announced or the request could not be built.
         next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight. For a `WAITING` intent,
-            when the wait times out.
+            when the wait times out or the sleep ends.
         unsettled: An attempt had an unknown outcome that nothing has since proven.
         spent_us: The time charged to the budget.
         spent_attempts: The attempts charged to the budget, if it limits them.
@@ -144,7 +149,7 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def bypassed(self) -> bool:
-        """Whether the saga continued without this step: it was skipped, or is best-effort and failed."""
+        """Whether the saga continued without this step: it was skipped, timed out, or is best-effort and failed."""
         return self.state in _BYPASSED
 
     @property
@@ -304,6 +309,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     """A saga. `intents` are in the order of their creation.
 
     `progress_time` advances on a first attempt, a state change or an operator command, but not on a retry.
+    While the saga does nothing but sleep, it is the end of the next sleep, so that the saga is not stalled.
     """
 
     id: SagaId
@@ -363,6 +369,12 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     def begun(self) -> bool:
         """Whether the saga has had its first decision."""
         return self.state is not RUNNING or bool(self.intents)
+
+    @property
+    def sleep_end_time(self) -> Instant | None:
+        """When the next sleep ends, if the saga does nothing but sleep. It needs no intents."""
+        sleeps = self.progress_time > self.updated_time and self.state is RUNNING and self.plan.sleeps
+        return self.progress_time if sleeps else None
 
     @property
     def steps_done(self) -> frozenset[StepName]:

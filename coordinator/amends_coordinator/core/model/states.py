@@ -44,6 +44,7 @@ class IntentState(FastStrEnum):
     FAILED = "FAILED"
     WAITING = "WAITING"
     QUEUED = "QUEUED"
+    TIMED_OUT = "TIMED_OUT"
 
 
 class Direction(FastStrEnum):

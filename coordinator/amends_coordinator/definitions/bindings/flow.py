@@ -11,16 +11,17 @@ from google.protobuf.message import DecodeError
 from amends._payload_marks import split_accepted_request
 from amends._payload_reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
 from amends._payload_rules import accepted_values, class_rules, field_name, field_rule
+from amends._waits import answer_fields
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.index.progress import NO_ITEMS
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.ids import StepName, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, UnreadableResponseError
-from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.core.model.states import ACTION, IntentState
 from amends_coordinator.core.model.step_sets import nth
 from amends_coordinator.definitions.bindings.moves import ABSENT, Read, Value, reader
 from amends_coordinator.definitions.bindings.parse_cache import with_cache
-from amends_coordinator.definitions.errors import DamagedPayloadError, PayloadError
+from amends_coordinator.definitions.errors import DamagedPayloadError, PayloadError, listing
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path, is_repeated
 
@@ -41,6 +42,17 @@ def response_test(condition: pb.Condition, response: Descriptor) -> Callable[[by
     return lambda payload: test(parse(payload)) != condition.negated
 
 
+def check_single_answer(signal: Message, kind: Descriptor, path: str) -> None:
+    """Raise `PayloadError` unless `is_set` holds for exactly one of a signal's answers."""
+    names = [each.name for each in answer_fields(kind)]
+    try:
+        given = [name for name in names if _field_test(pb.Condition(present=True), kind, name)(signal)]
+    except UnreadableResponseError as error:
+        raise PayloadError(str(error), path=path) from error
+    if len(given) != 1:
+        raise PayloadError(f"set exactly one of {listing(names)}; got {' and '.join(given) or 'none'}", path=path)
+
+
 def as_binding(source: pb.Condition | pb.ForEach) -> pb.Binding:
     """Return a binding that reads the same field. It has no source unless that is the input or another step."""
     if source.HasField("step_response"):
@@ -59,6 +71,8 @@ class FlowReaders:
 
     def condition(self, condition: pb.Condition) -> Callable[[Payloads], bool]:
         """Compile a step's `when`."""
+        if condition.timed_out:
+            return lambda saga: _timed_out(saga, StepName(condition.timed_out)) != condition.negated
         step, path = _location(condition)
         payloads, message = self._payloads(step), self._type(step)
         if step in self.fan_outs:  # a list, which can only be tested for presence
@@ -140,6 +154,11 @@ class FlowReaders:
 def responding_item(saga: Saga, fan_out: StepName, index: int) -> StepName:
     """Return the item whose response has this index in a fan-out's responses."""
     return item_name(fan_out, nth(SagaView(saga).index.items.get(fan_out, NO_ITEMS).responded, index))
+
+
+def _timed_out(saga: Payloads, step: StepName) -> bool:
+    wait = saga.intent(step, ACTION)
+    return wait is not None and wait.state is IntentState.TIMED_OUT
 
 
 def _location(source: pb.Condition | pb.ForEach) -> tuple[str, str]:

@@ -35,6 +35,7 @@ class StepTypes:
     response: Descriptor | None = None
     lacks: tuple[str, ...] = ()
     fans_out: bool = False
+    may_time_out: bool = False
     item: Shape | None = None
 
 

@@ -12,6 +12,7 @@ from amends_coordinator.definitions.bindings.sources import source_shape
 from amends_coordinator.definitions.errors import did_you_mean, listing, quote
 from amends_coordinator.definitions.protobuf.fields import STRING, PathError, Shape, field_shape, find_path
 from amends_coordinator.definitions.validation.durations import HOUR_US, SECOND_US, DurationRule, readable
+from amends_coordinator.definitions.validation.waits import check_timed_out
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,10 +27,11 @@ POLL_INTERVAL_US = 10 * SECOND_US
 LONGEST_FAN_OUT_NAME = 60
 """Leaves room for ".999" in the ledger's step column."""
 
-FORMS = ("for_each", "undo_only", "signal", "poll")
+FORMS = ("for_each", "undo_only", "signal", "sleep", "poll")
 _COMMON = frozenset({"name", "kind", "after", "after_none", "when"})
 _ALLOWED_FIELDS = {
     "signal": _COMMON | {"signal", "best_effort"},
+    "sleep": _COMMON | {"sleep"},
     "undo_only": _COMMON | {"undo_only", "compensation", "participant", "participant_input", "guarantee", "on_unknown"},
 }
 _ALLOWED_KINDS = {
@@ -37,6 +39,7 @@ _ALLOWED_KINDS = {
     "best_effort": ("READ_ONLY", "RETRIABLE"),
     "undo_only": ("COMPENSATABLE",),
     "signal": ("READ_ONLY",),
+    "sleep": ("READ_ONLY",),
     "poll": ("READ_ONLY",),
 }
 _BOOL = Shape(form="single", name="bool")
@@ -80,7 +83,10 @@ def fill_flow(
 
 def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: ViolationList) -> Shape | None:
     """Validate the fields that a step's conditions and `for_each` read. Return the type of an item, if any."""
-    if step.HasField("when") and (shape := _shape(step.when, scope, f"{path}.when", violations)):
+    if step.when.HasField("timed_out"):
+        if problem := check_timed_out(step, scope.readable, scope.steps):
+            violations.add(f"{path}.when.timed_out", problem)
+    elif step.HasField("when") and (shape := _shape(step.when, scope, f"{path}.when", violations)):
         _check_test(step.when, shape, f"{path}.when", violations)
         source = step.when.step_response
         if (message := scope.steps[source.step].response if source.step else scope.input) is not None:

@@ -56,6 +56,7 @@ from amends_coordinator.definitions.validation.templates import (
     check_template,
     sort_bindings,
 )
+from amends_coordinator.definitions.validation.waits import check_branches, check_wait, is_wait_kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -176,7 +177,8 @@ class _Resolution:
         for index, step in enumerate(definition.steps):
             path = f"steps[{index}]"
             check_form(step, path, self._violations)
-            self._types.setdefault(step.name, self._fill_calls(step, path))
+            self._types.setdefault(step.name, types := self._fill_calls(step, path))
+            check_wait(step, types, path, self._violations)
             fill_flow(step, definition, path, self._violations, forward_only=order.is_forward_only(index))
             fill_options(step, path, self._violations)
             check_chosen(step, self._input, path, self._violations)
@@ -195,6 +197,10 @@ class _Resolution:
                 scope = self._scope(frozenset(), own=step.name, knows_failure=True)
                 self._check(step.compensation, scope, f"steps[{index}].compensation.request")
         self._check_output()
+        if not self._violations:
+            check_branches(definition, self._schema, self._types, self._violations)
+        for step in filter(is_wait_kind, definition.steps):
+            step.kind = pb.STEP_KIND_WAIT
 
     def _check_header(self) -> None:
         definition, violations = self._definition, self._violations
@@ -216,7 +222,9 @@ class _Resolution:
     def _fill_calls(self, step: pb.Step, path: str) -> StepTypes:
         if step.HasField("signal"):
             signal = self._message(step.signal.message_type, f"{path}.signal.message_type")
-            return StepTypes(response=signal, lacks=("step_request",))
+            return StepTypes(response=signal, lacks=("step_request",), may_time_out=step.signal.continue_on_timeout)
+        if step.HasField("sleep"):
+            return StepTypes(lacks=("step_request", "step_response"))
         return replace(self._calls.fill(step, path), fans_out=step.HasField("for_each"))
 
     def _fill_budgets(self, step: pb.Step, budget: Budget, path: str) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import PARTICIPANT_NAME
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote
+from amends_coordinator.definitions.validation.waits import is_wait_kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -90,11 +91,15 @@ def _check_names(step: pb.Step, path: str, first_use: dict[str, str], violations
 
 
 def _fill_kind(step: pb.Step, path: str, violations: ViolationList) -> None:
-    if step.kind == pb.STEP_KIND_UNSPECIFIED:
-        waits = step.HasField("signal") or step.HasField("poll")
+    if step.kind == pb.STEP_KIND_WAIT:  # It is validated as read-only, and gets this kind back afterwards.
+        if not is_wait_kind(step):
+            violations.add(path, "only registration sets the kind WAIT; leave the kind out")
+        step.kind = pb.STEP_KIND_READ_ONLY
+    elif step.kind == pb.STEP_KIND_UNSPECIFIED:
+        waits = step.HasField("signal") or step.HasField("sleep") or step.HasField("poll")
         step.kind = pb.STEP_KIND_READ_ONLY if waits else pb.STEP_KIND_COMPENSATABLE
     elif step.kind not in pb.StepKind.values():
-        known = choices("STEP_KIND_", dict(pb.StepKind.items()))
+        known = choices("STEP_KIND_", {name: kind for name, kind in pb.StepKind.items() if kind != pb.STEP_KIND_WAIT})
         violations.add(path, f"unknown kind {int(step.kind)}; choose one of {known}")
 
 

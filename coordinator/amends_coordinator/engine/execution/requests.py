@@ -16,7 +16,7 @@ from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import Call
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, EventContext
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import FORMAT, IndexedIntents, Intent, Saga, idempotency_key
+from amends_coordinator.core.model.saga import RECOVERY_FORMAT, IndexedIntents, Intent, Saga, idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, Outcome, SagaState
 from amends_coordinator.core.outages import patience_us
 from amends_coordinator.core.text import clean_text
@@ -112,7 +112,7 @@ def _bind(
         # Stored before the call, because the instance may be gone by the time another node adopts the attempt.
         if step.call(intent.direction).barrier_annotated and _barrier_changed(saga, intent, directory):
             intent = mark_barrier_missing(step, intent)
-            decision = replace(decision, saga=replace(saga, format=FORMAT))
+            decision = replace(decision, saga=replace(saga, format=max(saga.format, RECOVERY_FORMAT)))
         bound.append(intent)
     if earlier:
         decision = decision.with_rows_of(earlier)

@@ -210,6 +210,9 @@ class OperatorService:
             return b""
         stored = await self._saga(found.saga_id)
         definition = await self._definitions.of(stored)
+        if letter.step in definition.plan.sleeps:
+            checks.fault("response", f"step {letter.step} is a sleep, which has no response; leave it out")
+            checks.raise_if_any()
         wanted = definition.response_type(letter.step, Direction.ACTION)
         if type_name(response) != wanted:
             checks.fault(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import case, delete, exists, func, or_, select, text, update
 
 from amends_coordinator.core.model.ids import SagaId
-from amends_coordinator.core.model.saga import FORMAT
+from amends_coordinator.core.model.saga import RECOVERY_FORMAT
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.write.commands import append_if_unchanged, is_audited, put_audit
@@ -71,7 +71,8 @@ def _pause_sagas(connection: Connection, dialect: SqlDialect, now: Instant) -> i
     paused_time = case((last_heartbeat > _SAGA.c.updated_time, last_heartbeat), else_=_SAGA.c.updated_time)
     count = 0
     for wanted in _MUST_PAUSE:
-        connection.execute(update(_SAGA).where(text(wanted), _SAGA.c.format < FORMAT).values(format=FORMAT))
+        older = update(_SAGA).where(text(wanted), _SAGA.c.format < RECOVERY_FORMAT)
+        connection.execute(older.values(format=RECOVERY_FORMAT))
         rows = select(_SAGA.c.id, paused_time).where(text(wanted))
         insert = dialect.insert_new(_PAUSED).from_select(["saga_id", "paused_time"], rows)
         count += connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount

@@ -1,0 +1,122 @@
+"""Validates sleeps, waits for the first of several answers, and waits that continue on their timeout."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends._payload_rules import is_repeated
+from amends._waits import NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
+from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.definitions.bindings.python_targets import is_python_target, takes_none
+from amends_coordinator.definitions.bindings.targets import Target
+from amends_coordinator.definitions.errors import quote
+from amends_coordinator.definitions.protobuf.fields import find_path, is_required
+from amends_coordinator.definitions.validation.durations import DAY_US, DurationRule
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from google.protobuf.descriptor import Descriptor
+
+    from amends_coordinator.definitions.bindings.sources import StepTypes
+    from amends_coordinator.definitions.errors import ViolationList
+    from amends_coordinator.definitions.protobuf.schema import Schema
+
+
+def is_wait_kind(step: pb.Step) -> bool:
+    """Whether a step is stored as `STEP_KIND_WAIT`, which an older node cannot compile and so never runs."""
+    return step.HasField("sleep") or step.signal.single_answer or step.signal.continue_on_timeout
+
+
+def check_wait(step: pb.Step, types: StepTypes, path: str, violations: ViolationList) -> None:
+    """Validate the options of one step, before its timeout is filled."""
+    if step.HasField("sleep"):
+        DurationRule(path=f"{path}.sleep", default_us=None, longest_us=30 * DAY_US).fill(
+            step.sleep, violations, given=True
+        )
+    if step.signal.continue_on_timeout and not step.signal.HasField("timeout"):
+        violations.add(f"{path}.signal.timeout", "required with continue_on_timeout")
+    if step.signal.single_answer and types.response is not None:
+        try:
+            answer_fields(types.response)
+        except ValueError as error:
+            violations.add(f"{path}.signal.message_type", str(error))
+
+
+def check_timed_out(step: pb.Step, readable: frozenset[str], types: Mapping[str, StepTypes]) -> str:
+    """Return the problem with a `timed_out` condition, or ""."""
+    name = step.when.timed_out
+    if step.when.present or step.when.values:
+        return "`present` and `values` are not allowed with timed_out"
+    if name not in types or not types[name].may_time_out:
+        return f"{quote(name)} is not a step with continue_on_timeout"
+    return "" if name in readable else f"{name} may not have run yet; add it to `after`"
+
+
+def check_branches(
+    definition: pb.SagaDefinition, schema: Schema, types: Mapping[str, StepTypes], violations: ViolationList
+) -> None:
+    """Check an otherwise valid definition's timers against its timeout, and every binding that reads an answer."""
+    waits = {step.name for step in definition.steps if is_wait_kind(step)}
+    if not waits:
+        return
+    messages = {name: each.response for name, each in types.items()} | {"": schema.message(definition.input_type)}
+    branches = Branches([*definition.steps, *definition.on_compensated], messages.get)
+    if (overrun := branches.overrun(definition.timeout.ToMicroseconds())) is not None:
+        violations.add("timeout", overrun[1])
+    after_rollback = {step.name: step for step in definition.on_compensated}
+    for reader, template, built, path in _templates(definition, schema):
+        for binding in template.bindings:
+            source = binding.step_response
+            if source.step in waits and (message := messages[source.step]) is not None:
+                outcomes = branches.outcomes(source.step, reader)
+                if reader in after_rollback and not _is_guarded(after_rollback[reader], source.step):
+                    outcomes |= {NO_RESPONSE}
+                if problem := _invented_value(binding, message, Target(built, binding.target), outcomes):
+                    violations.add(path, problem)
+
+
+def _is_guarded(step: pb.Step, wait: str) -> bool:
+    return step.when.step_response.step == wait and not step.when.negated
+
+
+def _templates(
+    definition: pb.SagaDefinition, schema: Schema
+) -> Iterator[tuple[str, pb.MessageTemplate, Descriptor, str]]:
+    for group in ("steps", "on_compensated"):
+        for index, step in enumerate(getattr(definition, group)):
+            for name in ("action", "compensation", "lookup"):
+                if (call := getattr(step, name)).method:
+                    request = schema.method(call.method).input_type
+                    yield step.name, call.request, request, f"{group}[{index}].{name}.request"
+    if definition.output_type:
+        yield "", definition.output, schema.message(definition.output_type), "output"
+
+
+def _invented_value(binding: pb.Binding, message: Descriptor, target: Target, outcomes: frozenset[str]) -> str:
+    """Describe a binding whose target would show its default as if it were an answer, or return ""."""
+    source, fields = binding.step_response, find_path(message, binding.step_response.path)
+    answers = outcomes - {TIMED_OUT, NO_RESPONSE, RESPONDED}
+    is_answer = bool(answers and fields) and fields[0] in answer_fields(message)
+    others = answers - {fields[0].name} if is_answer else frozenset[str]()
+    if outcomes.isdisjoint({TIMED_OUT, NO_RESPONSE}) and not others:
+        return ""
+    if _shows_absence(target) and not (others and fields[-1].has_default_value):
+        return ""
+    why = "time out" if TIMED_OUT in outcomes else "get another answer" if others else "have no response"
+    read = f"{source.step}.response" + (f".{source.path}" if source.path else "")
+    guard = f"{source.step}.response" + (f".{fields[0].name}" if is_answer else "")
+    return (
+        f"{binding.target} is filled from {read}, but {source.step} may {why}, and the field's default would look"
+        f" like an answer; declare {binding.target} `| None` (`optional` in protobuf), or run the step"
+        f" when=is_set({guard})"
+    )
+
+
+def _shows_absence(target: Target) -> bool:
+    field, key = target.segments[-1]
+    if key is not None:
+        return False
+    if is_python_target(target):
+        return takes_none(target)
+    return field.has_presence and not (is_repeated(field) or is_required(field))
