@@ -98,7 +98,7 @@ class Branches:
 
         A path counts its sleeps, and the timeouts of the waits that continue on their timeout.
         """
-        timers = {name: found for name, step in self._steps.items() if (found := _timer_us(step))}
+        timers = {name: _timer_us(step) for name, step in self._steps.items() if _timer_us(step)}
         if sum(timers.values()) < timeout_us:
             return None
         needs = {name: self._facts[name] | {Fact((name, ""), frozenset({TIMED_OUT}))} for name in timers}
@@ -158,7 +158,7 @@ class Branches:
         if step and not parents and field.name in self._responses(step):
             yield Fact((step, ""), frozenset({field.name}), negated)
         elif field.containing_oneof is not None:
-            oneof = ".".join(each.name for each in (*parents, field.containing_oneof))
+            oneof = ".".join([*(each.name for each in parents), field.containing_oneof.name])
             yield Fact((step, f"member of {oneof}"), frozenset({field.name}), negated)
 
     def _fields(self, step: str, path: str) -> list[FieldDescriptor]:

@@ -145,13 +145,10 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
             _schedule(draft, action)
         case UndoOnlyPlan():
             draft.move(action, IntentMove.COMPLETE)
-        case SignalPlan():
+        case SignalPlan() | SleepPlan():
             draft.move(action, IntentMove.WAIT, last_error="")
-            if step.form.continues_on_timeout and action.response is None:
-                _postpone_deadline(draft, step, step.form.timeout_us)
-        case SleepPlan():
-            draft.move(action, IntentMove.WAIT, last_error="")
-            _postpone_deadline(draft, step, step.form.duration_us)
+            if step.planned_delay_us and action.response is None:
+                _postpone_deadline(draft, step)
         case ForEachPlan():
             if count > MAX_ITEMS:
                 message = f"the list has {count} items; the limit is {MAX_ITEMS}"
@@ -166,11 +163,11 @@ def _schedule(draft: Draft, action: Intent) -> None:
     draft.put(draft.move(action, IntentMove.START), next_attempt_time=draft.at.now)
 
 
-def _postpone_deadline(draft: Draft, step: StepPlan, delay_us: int) -> None:
+def _postpone_deadline(draft: Draft, step: StepPlan) -> None:
     """Past the point of no return, the saga's timeout only calls an operator, whom a planned delay does not need."""
     deadline, now = draft.saga.deadline_time, draft.at.now
     if draft.plan.is_forward_only(step.name) and now < deadline:
-        draft.change(deadline_time=Instant(min(deadline + delay_us, now + draft.plan.timeout_us)))
+        draft.change(deadline_time=Instant(deadline + step.planned_delay_us))
 
 
 def _start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:

@@ -29,8 +29,9 @@ SKEW_US = 1_000_000
 def clamp_future_times(draft: Draft) -> None:
     """Limit the saga's deadline, retries and polls, and the attempts from which settle delays and effects count."""
     now = draft.at.now
-    if draft.saga.deadline_time > now + draft.plan.timeout_us:
-        draft.change(deadline_time=Instant(now + draft.plan.timeout_us))
+    timeout_us = draft.plan.longest_timeout_us if draft.saga.point_of_no_return_passed else draft.plan.timeout_us
+    if draft.saga.deadline_time > now + timeout_us:
+        draft.change(deadline_time=Instant(now + timeout_us))
     for found in draft.intents:
         if found.state not in _OPEN:
             continue

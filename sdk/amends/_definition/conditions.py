@@ -47,6 +47,8 @@ class Condition:
         path = ".".join(self.source.path)
         if self.source.root == "input":
             message.input = path
+        elif self.source.root == "timed_out":
+            message.timed_out = self.source.step
         elif self.source.step:
             message.step_response.CopyFrom(pb.StepField(step=self.source.step, path=path))
         else:

@@ -39,7 +39,7 @@ class Source:
 
     scope: Scope
     root: str
-    """One of "input", "request", "response", "item", "saga" and "failure"."""
+    """One of "input", "request", "response", "item", "saga" and "failure", or "timed_out" in a condition."""
     step: str
     """The step of a "request", "response" or "item" source."""
     path: tuple[str, ...]

@@ -39,6 +39,7 @@ from amends._definition.steps import (
     participant_of,
 )
 from amends._definition.templates import Template, make_template
+from amends._definition.waits import OnTimeout, check_timers, sleep_form, wait_form
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -450,12 +451,32 @@ class Saga(Generic[In, Out]):
             self._steps.remove(step)
             raise
 
+    def sleep(
+        self,
+        name: str,
+        duration: timedelta,
+        *,
+        after: Sequence[Step[Any, Any]] | None = None,
+        when: bool | Condition | None = None,
+    ) -> Step[None, None]:
+        """Add a step that delays its dependents. The sleep survives crashes and takes no signal.
+
+        Args:
+            name: As in `step`.
+            duration: At least 1 ms. The sleeps along one path must total less than the saga's timeout.
+            after: As in `step`.
+            when: As in `step`.
+        """
+        options = StepOptions(when=when, form=sleep_form(duration, f"step {name!r}"))
+        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
+
     def wait_for(
         self,
         name: str,
         message: type[Res],
         *,
         timeout: timedelta | None = None,
+        on_timeout: OnTimeout = "fail",
         rejected_if: Callable[[Res], bool | Condition] | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         when: bool | Condition | None = None,
@@ -466,20 +487,47 @@ class Saga(Generic[In, Out]):
         Args:
             name: As in `step`.
             message: The signal's class: a protobuf message, a dataclass or a Pydantic model.
-            timeout: How long to wait. The saga then rolls back or, past the point of no return, needs an operator.
-                Default and maximum: the saga's timeout.
+            timeout: How long to wait. Default and maximum: the saga's timeout.
+            on_timeout: With "fail", the saga rolls back or, past the point of no return, needs an operator. With
+                "continue", it goes on, later steps can test `Step.timed_out`, and `timeout` counts like a `sleep`.
             rejected_if: Rejects the step if the signal matches, as in `lambda decision: not_(decision.approved)`.
             after: As in `step`.
             when: As in `step`.
-            best_effort: Continue without the signal after a timeout or rejection.
+            best_effort: After a timeout or rejection, mark the step failed and continue without the signal.
         """
         where = f"step {name!r}"
-        check_duration(f"{where}: timeout", timeout)
-        descriptor = descriptor_of(_message_class(f"{where}: message", message))
-        signal = saga_definition_pb2.Signal(message_type=descriptor.full_name, timeout=duration_message(timeout))
-        if rejected_if is not None:
-            signal.rejected_if.CopyFrom(response_condition(rejected_if, descriptor, f"{where}: rejected_if"))
-        form = saga_definition_pb2.Step(signal=signal)
+        kind = descriptor_of(_message_class(f"{where}: message", message))
+        form = wait_form(
+            kind, where, timeout=timeout, on_timeout=on_timeout, rejected_if=rejected_if, single_answer=False
+        )
+        options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
+        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
+
+    def wait_for_first(
+        self,
+        name: str,
+        message: type[Res],
+        *,
+        timeout: timedelta | None = None,
+        on_timeout: OnTimeout = "fail",
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
+        after: Sequence[Step[Any, Any]] | None = None,
+        when: bool | Condition | None = None,
+        best_effort: bool = False,
+    ) -> Step[None, Res]:
+        """Add a step that waits for the first of several answers. Later steps branch with `is_set`.
+
+            reply = offer.wait_for_first("reply", Reply, timeout=timedelta(days=1), on_timeout="continue")
+            offer.step("book", book(offer.input), when=is_set(reply.response.accepted))
+
+        The answers are the `| None` fields of a Python class, or the members of a protobuf message's oneof. A signal
+        that does not set exactly one is refused, and the step keeps waiting. See `wait_for` for the arguments.
+        """
+        where = f"step {name!r}"
+        kind = descriptor_of(_message_class(f"{where}: message", message))
+        form = wait_form(
+            kind, where, timeout=timeout, on_timeout=on_timeout, rejected_if=rejected_if, single_answer=True
+        )
         options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
         return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
 
@@ -603,7 +651,7 @@ class Saga(Generic[In, Out]):
             reads = [*reads, ("when", when.source)]
         elif action is not None:
             optional -= {step.name for step in self.steps_once_compensated}
-            action.call.template.check_optional(optional, where)
+            self._check_optional(action.call.template, optional, where)
         if action is not None:
             action.options.check(where)
             action.call.template.check_reusable(self._scope, where)
@@ -623,9 +671,21 @@ class Saga(Generic[In, Out]):
         )
         if sides is not None:
             sides.add_to(step)
+        if step.is_sleep or step.continues_on_timeout:
+            check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
         self._steps.append(step)
         self._scope.changes += 1
         return step
+
+    def _check_optional(self, template: Template, optional: set[str], where: str) -> None:
+        waits = {step.name for step in self._steps if step.continues_on_timeout}
+        for target, source in template.sources:
+            if source.step in waits and target in template.required:
+                raise DefinitionError(
+                    f"{where}: {target} is filled from {source}, but step {source.step!r} may time out: declare the"
+                    f" field `| None`, or read it in a step with when=is_set({source})"
+                )
+        template.check_optional(optional, where)
 
     def _readable(self, new: NewStep, dependencies: Sequence[Step[Any, Any]]) -> Readable:
         if not new.begins_once_compensated:
@@ -641,7 +701,7 @@ class Saga(Generic[In, Out]):
             if source.root == "saga" and source.path != ("SAGA_ID",):
                 raise DefinitionError(f"{where}: {target} is filled from {source}, but an output has no key")
         check_sources(self._scope, template.sources, where, Readable(steps=frozenset(step.name for step in self.steps)))
-        template.check_optional({step.name for step in self.steps if step.is_optional}, where)
+        self._check_optional(template, {step.name for step in self.steps if step.is_optional}, where)
         template.check_reusable(self._scope, where)
         self.output_template = template
         self._scope.changes += 1

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from amends._definition.conditions import Condition
 from amends._definition.descriptors import descriptor_of, step_options
 from amends._definition.methods import as_call, check_call
 from amends._definition.options import (
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     import grpc
     from google.protobuf.descriptor import Descriptor
 
-    from amends._definition.conditions import Condition
     from amends._definition.methods import Call, Compensation, MethodOrCall
     from amends._definition.references import Scope
 
@@ -99,7 +99,7 @@ class StepOptions:
     when: bool | Condition | None = None
     best_effort: bool = False
     form: saga_definition_pb2.Step = field(default_factory=saga_definition_pb2.Step)
-    """Holds the step's `for_each`, `signal`, `poll` or `undo_only` field, and `action.rejected_if`."""
+    """Holds the step's `for_each`, `signal`, `sleep`, `poll` or `undo_only` field, and `action.rejected_if`."""
     item: Source | None = None
     signal_class: type | None = None
 
@@ -212,7 +212,7 @@ class Step(Generic[Req, Res]):
 
     @property
     def has_action(self) -> bool:
-        """False for undo-only and `wait_for` steps."""
+        """False for undo-only steps, sleeps and waits."""
         return self._action is not None
 
     @property
@@ -225,7 +225,24 @@ class Step(Generic[Req, Res]):
     @property
     def is_optional(self) -> bool:
         """Whether the saga can commit without this step's response."""
-        return self.options.when is not None or self.options.best_effort
+        return self.options.when is not None or self.options.best_effort or self.continues_on_timeout
+
+    @property
+    def is_sleep(self) -> bool:
+        """Whether `Saga.sleep` added this step."""
+        return self.options.form.HasField("sleep")
+
+    @property
+    def continues_on_timeout(self) -> bool:
+        """Whether this is a wait with `on_timeout="continue"`."""
+        return self.options.form.signal.continue_on_timeout
+
+    @property
+    def timed_out(self) -> Condition:
+        """A condition for `when=`: this wait ran and got no signal in time. It needs `on_timeout="continue"`."""
+        if not self.continues_on_timeout:
+            raise DefinitionError(f'only a wait with on_timeout="continue" has timed_out, and {self.name!r} is none')
+        return Condition(Source(self._scope, "timed_out", self.name, (), STRING))
 
     @property
     def request(self) -> Req:
@@ -236,6 +253,8 @@ class Step(Generic[Req, Res]):
     @property
     def response(self) -> Res:
         """A reference to the action's response or the step's signal, for later steps and the compensation."""
+        if self.is_sleep:
+            raise DefinitionError(f"step {self.name!r} is a sleep, which has no response")
         signal = self.options.signal_class
         descriptor = descriptor_of(message_class(signal)) if signal else self.action.call.method.descriptor.output_type
         return cast("Res", self._reference("response", descriptor))

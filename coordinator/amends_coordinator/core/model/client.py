@@ -132,6 +132,14 @@ class ClientPlan(Plan):
         return False
 
     @cached_property
+    def sleeps(self) -> frozenset[StepName]:
+        return frozenset()
+
+    @cached_property
+    def longest_timeout_us(self) -> int:
+        return self.timeout_us
+
+    @cached_property
     def forward_only(self) -> frozenset[StepName]:
         steps = (*self.commit_steps, *self.on_compensated)
         return frozenset(step.name for step in steps if step.kind is StepKind.RETRIABLE)

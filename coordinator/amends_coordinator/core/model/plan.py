@@ -7,7 +7,15 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
 
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, Metadata, StepName, declared_name
-from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, IntentState, OnUnknown, StepKind
+from amends_coordinator.core.model.states import (
+    ACTION,
+    Direction,
+    FailurePolicy,
+    Guarantee,
+    IntentState,
+    OnUnknown,
+    StepKind,
+)
 from amends_coordinator.core.model.step_sets import StepSet
 
 if TYPE_CHECKING:
@@ -217,6 +225,13 @@ class StepPlan:
         return self.best_effort or isinstance(self.form, SignalPlan | SleepPlan)
 
     @property
+    def planned_delay_us(self) -> int:
+        """How long the step may take in a healthy saga in which nobody sends a signal."""
+        if isinstance(self.form, SleepPlan):
+            return self.form.duration_us
+        return self.form.timeout_us if isinstance(self.form, SignalPlan) and self.form.continues_on_timeout else 0
+
+    @property
     def has_action(self) -> bool:
         """Whether the step's own intent stands for a call or a client's effect."""
         match self.form:
@@ -420,6 +435,12 @@ class Plan:
     @cached_property
     def sleeps(self) -> frozenset[StepName]:
         return frozenset(step.name for step in self.steps if isinstance(step.form, SleepPlan))
+
+    @cached_property
+    def longest_timeout_us(self) -> int:
+        """The timeout, plus the planned delays that postpone it past the point of no return."""
+        delays = (step for step in self.steps if step.planned_delay_us and self.is_forward_only(step.name))
+        return self.timeout_us + sum(step.planned_delay_us for step in delays)
 
     @cached_property
     def needs_wait_format(self) -> bool:

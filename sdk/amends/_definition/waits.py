@@ -1,0 +1,86 @@
+"""Builds sleeps and waits, and checks them on the line that adds them. Registration repeats these checks."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+
+from amends._definition.conditions import condition_of, response_condition
+from amends._definition.definition import duration_message
+from amends._definition.descriptors import descriptor_of
+from amends._definition.options import check_duration
+from amends._definition.payloads import message_class
+from amends._definition.references import source_of
+from amends._waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
+from amends.errors import DefinitionError
+from amends.v1 import saga_definition_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from google.protobuf.descriptor import Descriptor
+
+    from amends._definition.steps import Step
+
+OnTimeout: TypeAlias = Literal["fail", "continue"]
+
+_SHORTEST = timedelta(milliseconds=1)
+
+
+def sleep_form(duration: timedelta | None, where: str) -> pb.Step:
+    """Return the fields that make a step a sleep."""
+    if source_of(duration) is not None:
+        raise DefinitionError(f"{where}: a duration is part of the definition, so it cannot be {source_of(duration)}")
+    check_duration(f"{where}: duration", duration)
+    if duration is None or duration < _SHORTEST:
+        raise DefinitionError(f"{where}: duration must be at least 1 ms, got {duration}")
+    return pb.Step(sleep=duration_message(duration))
+
+
+def wait_form(
+    message: Descriptor,
+    where: str,
+    *,
+    timeout: timedelta | None,
+    on_timeout: str,
+    rejected_if: object,
+    single_answer: bool,
+) -> pb.Step:
+    """Return the fields that make a step a wait for a signal."""
+    check_duration(f"{where}: timeout", timeout)
+    if on_timeout not in ("fail", "continue"):
+        raise DefinitionError(f'{where}: on_timeout must be "fail" or "continue", got {on_timeout!r}')
+    if on_timeout == "continue" and timeout is None:
+        raise DefinitionError(f'{where}: on_timeout="continue" needs a timeout that is shorter than the saga\'s')
+    if single_answer:
+        try:
+            answer_fields(message)
+        except ValueError as error:
+            raise DefinitionError(f"{where}: {error}") from None
+    signal = pb.Signal(
+        message_type=message.full_name,
+        timeout=duration_message(timeout),
+        single_answer=single_answer,
+        continue_on_timeout=on_timeout == "continue",
+    )
+    if rejected_if is not None:
+        signal.rejected_if.CopyFrom(response_condition(rejected_if, message, f"{where}: rejected_if"))
+    return pb.Step(signal=signal)
+
+
+def check_timers(steps: Sequence[Step[Any, Any]], input_type: Descriptor, timeout: timedelta | None) -> None:
+    """Reject a saga whose timeout would expire before the sleeps along one path have ended."""
+    outlines: list[pb.Step] = []
+    messages = {"": input_type}
+    for step in steps:
+        options = step.options
+        when = None if options.when is None else condition_of(options.when, "when").to_proto()
+        outlines.append(pb.Step(name=step.name, after=[each.name for each in step.after], when=when))
+        outlines[-1].MergeFrom(options.form)
+        if options.signal_class is not None:
+            messages[step.name] = descriptor_of(message_class(options.signal_class))
+        elif step.has_action:
+            messages[step.name] = step.action.call.method.descriptor.output_type
+    timeout_us = (timeout or DEFAULT_SAGA_TIMEOUT) // timedelta(microseconds=1)
+    if (overrun := Branches(outlines, messages.get).overrun(timeout_us)) is not None:
+        raise DefinitionError(f"step {overrun[0]!r}: {overrun[1]} with Saga(..., timeout=)")
