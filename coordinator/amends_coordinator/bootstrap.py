@@ -1,6 +1,6 @@
 """Runs a coordinator process, one incarnation after another.
 
-The CLI and `amends.testing` reach the coordinator only through this module and `definitions`.
+The CLI, embedded mode and `amends.testing` reach the coordinator only through this module and `definitions`.
 """
 
 from __future__ import annotations
@@ -16,18 +16,26 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import structlog
 import uvloop
 
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.embedding import EmbeddedSettings, Embedding, ledger_identity
+from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.grpc_api.server import ApiServer, CannotListenError, target
 from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger, place_of, reencrypt_ledger, sqlite_file, upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryStore
 from amends_coordinator.ledger.memory.watched import LedgerWrite
+from amends_coordinator.logger import get_logger, standard_logging
 from amends_coordinator.node import Coordinator, api_settings
-from amends_coordinator.ports.ledger import LedgerError, LedgerLockedError, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.ledger import (
+    ForeignNodeError,
+    LedgerError,
+    LedgerLockedError,
+    LedgerUnavailableError,
+    NodeFencedError,
+)
 from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.rehearsal import (
     CoordinatorHooks,
@@ -50,12 +58,18 @@ if TYPE_CHECKING:
     from amends_coordinator.telemetry.exports import Exports
 
 __all__ = [
+    "Announcement",
     "Answer",
     "CallRequest",
+    "CannotListenError",
     "Coordinator",
     "CoordinatorHooks",
+    "EmbeddedSettings",
+    "Embedding",
+    "ForeignNodeError",
     "Instant",
     "LedgerError",
+    "LedgerLockedError",
     "LedgerWrite",
     "MemoryStore",
     "Outcome",
@@ -66,13 +80,15 @@ __all__ = [
     "Settings",
     "SettingsError",
     "event_feed",
+    "ledger_identity",
     "main",
     "migrate",
     "run",
     "serve",
+    "standard_logging",
 ]
 
-_log: Any = structlog.get_logger("amends.node")  # structlog's loggers are untyped proxies
+_log = get_logger("amends.node")
 
 SWITCH_INTERVAL_S = 0.000_25
 """The ledger's thread waits this long for the GIL after each statement. At Python's default of 5 ms, commits would
@@ -88,6 +104,7 @@ async def serve(
     ready: Callable[[str], None] | None = None,
     stopping: asyncio.Event | None = None,
     on_event: EventCallback | None = None,
+    embedding: Embedding | None = None,
 ) -> None:
     """Run a coordinator until `stopping` is set or the task is cancelled.
 
@@ -98,18 +115,29 @@ async def serve(
         ready: called once with HOST:PORT when requests are accepted.
         stopping: requests a graceful shutdown.
         on_event: called on the event loop for each saga and participant event. It must not raise.
+        embedding: the application that the coordinator runs in. The ledger is then also created or upgraded.
 
     Raises:
         SettingsError, CannotListenError, LedgerError: the coordinator cannot start or continue.
     """
     settings.check()
     security = Security(settings)
-    await asyncio.to_thread(_create_if_missing, settings.ledger_url)
-    exports = await asyncio.to_thread(_open_exports, settings)
-    server = ApiServer(api_settings(settings, security))
+    if embedding is None:
+        await asyncio.to_thread(_create_if_missing, settings.ledger_url)
+    else:
+        await asyncio.to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, embedded=True)
+    exports = await asyncio.to_thread(_open_exports, settings, owns_logging=embedding is None)
+    server = ApiServer(api_settings(settings, security, embedding))
     try:
         await _serve_incarnations(
-            settings, server, ready, stopping or asyncio.Event(), on_event, exports, security=security
+            settings,
+            server,
+            ready,
+            stopping or asyncio.Event(),
+            on_event,
+            exports,
+            security=security,
+            embedding=embedding,
         )
     finally:
         await server.stop(0)
@@ -126,6 +154,7 @@ async def _serve_incarnations(
     exports: Exports | None,
     *,
     security: Security,
+    embedding: Embedding | None,
 ) -> None:
     metrics = None if exports is None else exports.metrics
     has_started = False
@@ -137,9 +166,16 @@ async def _serve_incarnations(
             lease_s=settings.lease_ttl_s,
             batch_written=None if metrics is None else metrics.batch_written,
             letters_opened=None if metrics is None else metrics.letters_opened,
+            application=None if embedding is None else embedding.application,
         )
         coordinator = Coordinator(
-            settings, ledger=ledger, server=server, on_event=on_event, exports=exports, security=security
+            settings,
+            ledger=ledger,
+            server=server,
+            on_event=on_event,
+            exports=exports,
+            security=security,
+            embedding=embedding,
         )
         failure: LedgerError | None = None
         try:
@@ -270,7 +306,7 @@ async def _until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) ->
     return await work(stopping=stopping)
 
 
-def _open_exports(settings: Settings) -> Exports | None:
+def _open_exports(settings: Settings, *, owns_logging: bool) -> Exports | None:
     config = settings.telemetry()
     for variable, reason in config.warnings.items():
         _log.warning(names.OTEL_IGNORED, **{names.VARIABLE: variable, names.REASON: reason})
@@ -279,7 +315,7 @@ def _open_exports(settings: Settings) -> Exports | None:
     from amends_coordinator.telemetry.exports import ExportError, Exports
 
     try:
-        return Exports(config, clock=SystemClock(), node_name=settings.node_name)
+        return Exports(config, clock=SystemClock(), node_name=settings.node_name, owns_logging=owns_logging)
     except ExportError as error:
         raise SettingsError([str(error)]) from error
 

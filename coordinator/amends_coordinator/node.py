@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
-
-import structlog
+from functools import partial
+from typing import TYPE_CHECKING
 
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.shared_capacity import SharedCapacity
@@ -21,10 +20,12 @@ from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.cluster.clock import LedgerClock
 from amends_coordinator.engine.engine import Engine
+from amends_coordinator.engine.registry.embedded_registry import EmbeddedRegistry
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
+from amends_coordinator.logger import get_logger
 from amends_coordinator.participants_file import DeclaredParticipants, read_participants
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.security import Security
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import TypeAlias
 
+    from amends_coordinator.embedding import Embedding
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.settings import Settings
@@ -45,7 +47,7 @@ if TYPE_CHECKING:
 
     EventCallback: TypeAlias = Callable[[FeedEvent], None]
 
-_log: Any = structlog.get_logger("amends.node")  # structlog's loggers are untyped proxies
+_log = get_logger("amends.node")
 _MICROS = 1_000_000
 SLOW_OPEN_S = 1.0
 """Calls wait this long for the ledger to open. After that, health checks are answered and others get UNAVAILABLE."""
@@ -63,21 +65,22 @@ class Coordinator:
         on_event: EventCallback | None = None,
         exports: Exports | None = None,
         security: Security | None = None,
+        embedding: Embedding | None = None,
     ) -> None:
         ids, clock = SystemIds(), LedgerClock(SystemClock())
         # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
         self._settings, security = settings, security or Security(settings)
-        self._server = server or ApiServer(api_settings(settings, security))
-        self._clock = clock
-        self._ledger = ledger
+        self._server = server or ApiServer(api_settings(settings, security, embedding))
+        self._clock, self._embedding = clock, embedding
+        self._ledger, self._exports = ledger, exports
         self._ledger_is_open = False
-        self._exports = exports
         self._logs = LogTelemetry() if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
         lease_us = round(settings.participant_lease_s * _MICROS)
-        self._registry = Registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us)
+        new_registry = Registry if embedding is None else partial(EmbeddedRegistry, embedding.participant)
+        self._registry = new_registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us)
         secrets = Secrets(settings.secrets_dir)
         self._capacity = SharedCapacity(ledger, node=self.node, clock=clock, holds_lease=self._holds_lease)
         self._participants = UnaryParticipants(
@@ -143,7 +146,8 @@ class Coordinator:
         await self._registry.load()
         await self._declared.add_known()
         await self._server.attach(self._api)
-        _log.info(names.NODE_STARTED, **{names.NODE: self.node, names.PORT: port})
+        where = {names.PORT: port} if self._embedding is None else {names.ADDRESS: self._embedding.api_address}
+        _log.info(names.NODE_STARTED, **{names.NODE: self.node}, **where)
         return port
 
     async def run(self) -> None:
@@ -169,7 +173,12 @@ class Coordinator:
         """Shut down within `grace_s` seconds. Safe after a failed `start`."""
         if self._ledger_is_open:
             _log.info(names.NODE_STOPPING, **{names.NODE: self.node})
-        await asyncio.gather(self._server.stop(grace_s), self._engine.stop(grace_s))
+        if self._embedding is None or not self._ledger_is_open:
+            await asyncio.gather(self._server.stop(grace_s), self._engine.stop(grace_s))
+        else:  # The API closes last, because the application's handlers may use it.
+            await self._engine.stop(grace_s)
+            await self._embedding.stop_participant()
+            await self._server.stop(0)
         await self._close()
 
     async def abandon(self) -> None:
@@ -259,8 +268,9 @@ def _engine_settings(settings: Settings) -> EngineSettings:
     )
 
 
-def api_settings(settings: Settings, security: Security) -> ApiSettings:
+def api_settings(settings: Settings, security: Security, embedding: Embedding | None = None) -> ApiSettings:
     return ApiSettings(
+        unix_address="" if embedding is None else embedding.api_address,
         host=settings.host,
         port=settings.port,
         shares_ports=settings.workers > 1,

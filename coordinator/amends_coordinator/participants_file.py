@@ -20,7 +20,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-import structlog
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.message import DecodeError
 
@@ -30,6 +29,7 @@ from amends_coordinator.definitions.errors import DescriptorError, quote
 from amends_coordinator.engine.registry.errors import RegistryError
 from amends_coordinator.grpc_api.servicers.static_requests import parse_static
 from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.connections import NotDescribedError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.settings import SettingsError
@@ -200,7 +200,7 @@ class _TableParser:
 INITIAL_BACKOFF_S = 1.0
 MAX_BACKOFF_S = 60.0
 
-_log: Any = structlog.get_logger("amends.participants")
+_log = get_logger("amends.participants")
 _EXPECTED = (RegistryError, NotDescribedError, DescriptorError, LedgerUnavailableError)
 
 

@@ -15,7 +15,7 @@ from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.telemetry.config import TelemetryConfig, is_loopback
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
 PREFIX = "AMENDS_"
 MISSPELLING_CUTOFF = 0.85
@@ -56,7 +56,8 @@ class Settings(BaseSettings):
     password is never printed. Default: `amends.db` in the working directory."""
 
     ledger_schema: str = ""
-    """The PostgreSQL schema that holds the ledger's tables. Default: follow the connection's `search_path`."""
+    """The PostgreSQL schema that holds the ledger's tables. Default: the schema of an existing ledger. A new one
+    follows the connection's `search_path`, and in embedded mode goes into `amends_ledger`."""
 
     encryption_key_file: str = ""
     """A file of keys from `amends key create`. The first one encrypts payloads in the ledger. Unset: no encryption."""
@@ -242,7 +243,10 @@ class Settings(BaseSettings):
     def telemetry(self) -> TelemetryConfig:
         """Combine these settings with the `OTEL_*` variables."""
         used = {"otlp_endpoint", "host", "prometheus_port", "trace_ratio", "trace_slow_s", "metrics_interval_s"}
-        return TelemetryConfig(os.environ, explicit=self.model_fields_set, **self.model_dump(include=used))
+        return TelemetryConfig(self._otel_variables(), explicit=self.model_fields_set, **self.model_dump(include=used))
+
+    def _otel_variables(self) -> Mapping[str, str]:
+        return os.environ
 
     @classmethod
     def load(cls, **overrides: object) -> Settings:

@@ -14,11 +14,10 @@ import socket
 import sys
 import threading
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any
-
-import structlog
+from typing import TYPE_CHECKING
 
 from amends_coordinator.grpc_api.server import reserve_port, target
+from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
     Ready: TypeAlias = Callable[[str], None]
     RunNode: TypeAlias = Callable[[Settings, Ready], int]
 
-_log: Any = structlog.get_logger("amends.node")  # structlog's loggers are untyped proxies
+_log = get_logger("amends.node")
 
 RESTART_DELAY_S = 1.0
 _SPAWN = multiprocessing.get_context("spawn")  # gRPC does not survive a fork

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from amends._definition.saga import CompensationFailurePolicy, Saga
     from amends._definition.steps import ForEach, Step
     from amends._definition.templates import nested
+    from amends._embedded.api import embedded, embedded_address, embedded_sync
     from amends.errors import (
         AmendsError,
         ClientClosedError,
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
         DefinitionError,
         DefinitionNotFoundError,
         DriverReplacedError,
+        EmbeddedError,
         FieldFault,
         InvalidAddressError,
         InvalidDefinitionError,
@@ -61,6 +63,7 @@ if TYPE_CHECKING:
         UnknownFieldError,
         UnreadableAnswerError,
         UnreadablePayloadError,
+        UnsupportedRuntimeError,
         WaitTimeoutError,
         WrongMessageError,
     )
@@ -110,6 +113,7 @@ __all__ = [
     "DefinitionNotFoundError",
     "DescriptorConflictError",
     "DriverReplacedError",
+    "EmbeddedError",
     "FieldFault",
     "ForEach",
     "FunctionStep",
@@ -168,10 +172,14 @@ __all__ = [
     "UnknownFieldError",
     "UnreadableAnswerError",
     "UnreadablePayloadError",
+    "UnsupportedRuntimeError",
     "WaitTimeoutError",
     "WiringFault",
     "WrongMessageError",
     "current_step",
+    "embedded",
+    "embedded_address",
+    "embedded_sync",
     "is_one_of",
     "is_set",
     "key_uuid",
@@ -198,6 +206,7 @@ HOMES = (
     "_client.client",
     "participant",
     "_client.sync_client",
+    "_embedded.api",
 )
 """The modules that define the public names, cheapest import first."""
 

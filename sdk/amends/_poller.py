@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from typing import Any
 
 
 def is_spurious_wakeup(message: str, error: object) -> bool:
@@ -13,6 +15,14 @@ def is_spurious_wakeup(message: str, error: object) -> bool:
 def hide_spurious_wakeups() -> None:
     """Call this before starting an event loop. The application's loop gets the error too, so the logger drops it."""
     logging.getLogger("asyncio").addFilter(_is_wanted)
+
+
+def handle_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """An exception handler for our own loop. It changes the `asyncio` logger only once another loop uses gRPC."""
+    if is_spurious_wakeup(context.get("message", ""), context.get("exception")):
+        hide_spurious_wakeups()
+    else:
+        loop.default_exception_handler(context)
 
 
 def _is_wanted(record: logging.LogRecord) -> bool:

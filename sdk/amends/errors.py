@@ -54,6 +54,14 @@ class ClientClosedError(AmendsError):
     """The client is not open. Use it inside `async with SagaClient(...) as client:`."""
 
 
+class EmbeddedError(AmendsError):
+    """An embedded coordinator cannot run in this set-up, or has stopped. The message says what to change."""
+
+
+class UnsupportedRuntimeError(AmendsError):
+    """A blocking call would hang here, for example under gevent. The message says what to use instead."""
+
+
 @dataclass(frozen=True, slots=True)
 class FieldFault:
     """An invalid field of a request."""

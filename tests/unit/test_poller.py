@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from amends._client.loop_thread import process_loop
+from amends import SyncSagaClient
 
 POLLER = "Exception in callback PollerCompletionQueue._handle_events()"
 
@@ -18,6 +18,6 @@ POLLER = "Exception in callback PollerCompletionQueue._handle_events()"
     ],
 )
 async def test_only_spurious_wakeups_are_dropped(caplog, message, error, is_logged):
-    process_loop()  # as the first call of a SyncSagaClient does
+    SyncSagaClient("localhost:1")
     asyncio.get_running_loop().default_exception_handler({"message": message, "exception": error})
     assert (message in caplog.text) is is_logged

@@ -13,13 +13,13 @@ from typing import Any, cast
 
 import jwt
 import requests
-import structlog
 from cachetools import LRUCache
 
 from amends._tls import CredentialsError, WatchedFiles
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
+from amends_coordinator.logger import get_logger
 
-_log: Any = structlog.get_logger("amends.auth")
+_log = get_logger("amends.auth")
 
 RSA_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 ALGORITHMS = frozenset((*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA"))

@@ -82,7 +82,7 @@ class UnaryParticipants:
                 return self._not_reached(service, instances)
             queued_time = self._clock.now()
             try:
-                slot = await self._wait_for_slot(request, service)
+                slot = await self._wait_for_slot(request, service, instances[0].participant)
             except _ServiceRemovedError:
                 return _not_served(service, request.participant)
             except WithdrawnError:
@@ -171,7 +171,7 @@ class UnaryParticipants:
                     return Slot(instance, connection)
         return None
 
-    async def _wait_for_slot(self, request: CallRequest, service: str) -> Slot | None:
+    async def _wait_for_slot(self, request: CallRequest, service: str, participant: str) -> Slot | None:
         """Queue for a slot for at most one attempt's timeout. Return None on timeout.
 
         Raises:
@@ -189,7 +189,7 @@ class UnaryParticipants:
             return self._take_slot(instances)
 
         return await self._capacity.wait(
-            request.participant,
+            participant,
             find,
             key=request.key,
             urgent=request.direction is not Direction.ACTION,

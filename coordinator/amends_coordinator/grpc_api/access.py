@@ -15,7 +15,6 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import grpc
-import structlog
 from cachetools import LRUCache
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
@@ -29,6 +28,7 @@ from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.validation import Checks
+from amends_coordinator.logger import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.engine import ClientSagas
     from amends_coordinator.ports.ledger import Ledger
 
-_log: Any = structlog.get_logger("amends.auth")
+_log = get_logger("amends.auth")
 
 REVEAL_KEY = "amends-reveal"
 RECHECK_INTERVAL_S = 1.0

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import grpc
-import structlog
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
@@ -29,6 +28,7 @@ from amends_coordinator.grpc_api.errors import (
 from amends_coordinator.grpc_api.message_budget import SMALL_BYTES, RequestBudget
 from amends_coordinator.grpc_api.response_size import DEFAULT_LIMIT_BYTES, serialize_response
 from amends_coordinator.grpc_api.validation import InvalidRequestError
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.engine import StoppingError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.telemetry import Telemetry
 
 Request = TypeVar("Request", bound=Message)
-_log: Any = structlog.get_logger("amends.api")
+_log = get_logger("amends.api")
 
 # Any: one wrapper serves the requests and responses of all methods.
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"

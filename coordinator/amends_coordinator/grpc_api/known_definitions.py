@@ -17,7 +17,9 @@ from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.plan import StoredDefinition
+    from collections.abc import Callable
+
+    from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
@@ -28,7 +30,15 @@ CAPACITY = 1_000
 class KnownDefinitions:
     """An LRU cache in front of the ledger. An empty version means the default version."""
 
-    def __init__(self, *, ledger: Ledger, catalog: Catalog, capacity: int = CAPACITY) -> None:
+    def __init__(
+        self,
+        *,
+        ledger: Ledger,
+        catalog: Catalog,
+        capacity: int = CAPACITY,
+        check_plan: Callable[[Plan], None] | None = None,
+    ) -> None:
+        self._check_plan = check_plan
         self._ledger = ledger
         self._catalog = catalog
         self._cache: LRUCache[tuple[str, str], StoredDefinition] = LRUCache(capacity)
@@ -69,7 +79,9 @@ class KnownDefinitions:
             raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
 
     async def register(self, definition: StoredDefinition, *, make_default: bool) -> StoredDefinition:
-        """Store a definition as `Ledger.put_definition` does."""
+        """Store a definition as `Ledger.put_definition` does, unless `check_plan` raises."""
+        if self._check_plan is not None:
+            self._check_plan(self.compiled(definition).plan)
 
         async def store() -> StoredDefinition:
             try:

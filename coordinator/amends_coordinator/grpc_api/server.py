@@ -83,7 +83,7 @@ class CannotListenError(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiSettings:
-    """The settings that the API uses. Port 0 picks a free port."""
+    """The settings that the API uses. Port 0 picks a free port. A `unix_address` replaces the host and port."""
 
     host: str
     port: int
@@ -93,6 +93,7 @@ class ApiSettings:
     max_running_bytes: int = sys.maxsize
     default_response_limit_bytes: int | None = None
     propagators: frozenset[str] = PROPAGATORS
+    unix_address: str = ""
     health_port: int = 0
     shares_ports: bool = False
     credentials: grpc.ServerCredentials | None = None
@@ -204,6 +205,11 @@ class ApiServer(grpc.GenericRpcHandler):
 def _listen(
     server: grpc.aio.Server, settings: ApiSettings, port: int, credentials: grpc.ServerCredentials | None
 ) -> int:
+    if settings.unix_address:
+        try:
+            return server.add_insecure_port(settings.unix_address)
+        except RuntimeError as error:
+            raise CannotListenError(f"can't listen on {settings.unix_address}; set AMENDS_SOCKET_DIR") from error
     host = settings.host
     if not settings.shares_ports:  # Otherwise the supervisor has reserved the port.
         _probe(host, port).close()
@@ -291,7 +297,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     admit: Admit | None = None,
 ) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
-    definitions = KnownDefinitions(ledger=ledger, catalog=catalog)
+    definitions = KnownDefinitions(ledger=ledger, catalog=catalog, check_plan=registry.check_plan)
     starts = StartHandler(
         propagators=propagators,
         runner=runner,

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import Ledger, LettersOpened
+    from amends_coordinator.ports.ledger.cluster import Application
 
 MEMORY_URL = "memory:"
 DEFAULT_LEASE_S = 10.0
@@ -29,6 +30,7 @@ def open_ledger(
     lease_s: float = DEFAULT_LEASE_S,
     batch_written: Callable[[int, float], None] | None = None,
     letters_opened: LettersOpened | None = None,
+    application: Application | None = None,
 ) -> Ledger:
     """Create the adapter for a URL. The caller then calls its `open` method.
 
@@ -39,6 +41,7 @@ def open_ledger(
         lease_s: How long a node keeps its sagas after its last heartbeat.
         batch_written: Called in the writer thread with the size and duration (seconds) of each committed batch.
         letters_opened: Called with the reason and count of dead letters opened outside a decision.
+        application: The application that embeds this node. Only its nodes may then share the ledger.
     """
     if url == MEMORY_URL:
         return MemoryLedger(letters_opened=letters_opened)
@@ -47,11 +50,13 @@ def open_ledger(
 
     dialect = dialect_of(url, schema=schema, lease_s=lease_s)
     dialect.keyring = load_keyring(key_file)
-    return SqlLedger(dialect, batch_written=batch_written, letters_opened=letters_opened)
+    return SqlLedger(dialect, batch_written=batch_written, letters_opened=letters_opened, application=application)
 
 
-def upgrade(url: str, *, schema: str = "") -> None:
+def upgrade(url: str, *, schema: str = "", embedded: bool = False) -> None:
     """Create the ledger or upgrade it to this release's revision. Safe to repeat.
+
+    An `embedded` node shares the application's database, so a new PostgreSQL ledger gets a schema of its own.
 
     Raises:
         LedgerLockedError: A single-node coordinator is using the ledger.
@@ -61,7 +66,7 @@ def upgrade(url: str, *, schema: str = "") -> None:
     if url != MEMORY_URL:
         from amends_coordinator.ledger.sql.migrate import upgrade_database
 
-        upgrade_database(dialect_of(url, schema=schema))
+        upgrade_database(dialect_of(url, schema=schema, embedded=embedded))
 
 
 def reencrypt_ledger(url: str, *, schema: str, key_file: str) -> int:
@@ -75,14 +80,14 @@ def reencrypt_ledger(url: str, *, schema: str, key_file: str) -> int:
     return key_rotation.reencrypt(dialect)
 
 
-def dialect_of(url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S) -> SqlDialect:
+def dialect_of(url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S, embedded: bool = False) -> SqlDialect:
     from amends_coordinator.ledger.sql import urls
     from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
     from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 
     parsed = urls.parse(url)
     if parsed.drivername != "sqlite":
-        return PostgresqlDialect(parsed, schema=schema, lease_s=lease_s)
+        return PostgresqlDialect(parsed, schema=schema, lease_s=lease_s, embedded=embedded)
     if schema:
         raise LedgerError("SQLite has no schemas: unset AMENDS_LEDGER_SCHEMA or use a PostgreSQL ledger")
     return SqliteDialect(parsed)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import structlog
-
+from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from typing import Any
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.ids import Instant, StepName
@@ -21,7 +19,7 @@ if TYPE_CHECKING:
     from amends_coordinator.telemetry.metrics import Metrics
     from amends_coordinator.telemetry.tracing import SagaTraces
 
-_log: Any = structlog.get_logger("amends")  # structlog's loggers are untyped proxies
+_log = get_logger("amends")
 
 
 class ExportingTelemetry:

@@ -16,7 +16,6 @@ from urllib.parse import urlsplit
 
 import grpc
 import requests
-import structlog
 from opentelemetry.exporter.otlp.proto.grpc import metric_exporter as grpc_metrics
 from opentelemetry.exporter.otlp.proto.grpc import trace_exporter as grpc_traces
 from opentelemetry.exporter.otlp.proto.http import Compression
@@ -28,6 +27,7 @@ from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
 
+from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.aggregation import LocalAggregates
 from amends_coordinator.telemetry.config import is_loopback
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.telemetry.config import OtlpTarget, TelemetryConfig
 
-_log: Any = structlog.get_logger("amends.telemetry")  # structlog's loggers are untyped proxies
+_log = get_logger("amends.telemetry")
 
 SERVICE_NAME = "amends-coordinator"
 QUIET_S = 60.0
@@ -56,8 +56,9 @@ class ExportError(Exception):
 class Exports:
     """The exporters of one process, shared by its incarnations. The constructor raises `ExportError`."""
 
-    def __init__(self, config: TelemetryConfig, *, clock: Clock, node_name: str) -> None:
-        _capture_sdk_logs()
+    def __init__(self, config: TelemetryConfig, *, clock: Clock, node_name: str, owns_logging: bool = True) -> None:
+        if owns_logging:
+            _capture_sdk_logs()
         self.config = config
         self.gauges = Gauges(clock)
         self._processor = SynchronousMultiSpanProcessor()  # type: ignore[no-untyped-call]  # not annotated

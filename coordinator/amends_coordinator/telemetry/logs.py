@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TextIO, cast
 import structlog
 
 from amends_coordinator.core.model.states import IntentState, SagaState
+from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ class LogTelemetry:
     """Implements the telemetry port with log lines."""
 
     def __init__(self, logger: FilteringBoundLogger | None = None) -> None:
-        self._log: FilteringBoundLogger = structlog.get_logger("amends") if logger is None else logger
+        self._log: FilteringBoundLogger = get_logger("amends") if logger is None else logger
         self._debug = self._log.is_enabled_for(logging.DEBUG)
         self._info = self._log.is_enabled_for(logging.INFO)
         self._quiet_until_s: dict[str, float] = {}

@@ -18,8 +18,10 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from amends._failover import FailoverChannel
-from amends._poller import hide_spurious_wakeups
-from amends.errors import ClientClosedError
+from amends._green_threads import refuse_green_threads
+from amends._poller import handle_loop_error
+from amends._threads import ThreadPool
+from amends.errors import ClientClosedError, UnsupportedRuntimeError
 
 T = TypeVar("T")
 
@@ -44,6 +46,11 @@ class Runner:
         """Await `work()` on the loop, with the caller's context variables. An interrupt cancels it."""
         if self.inherited:
             raise ClientClosedError("an open saga or iterator works only in the process that created it")
+        if _running_loop() is self._loop:
+            raise UnsupportedRuntimeError(
+                "a blocking call on the client's own event loop would never return. In an async handler, use "
+                "`await asyncio.to_thread(...)` or `async with SagaClient(client.target)`"
+            )
         future = asyncio.run_coroutine_threadsafe(_call(work), self._loop)
         try:
             return future.result()
@@ -81,7 +88,8 @@ class LoopThread(Runner):
 
     def __init__(self) -> None:
         super().__init__(asyncio.SelectorEventLoop())
-        hide_spurious_wakeups()
+        self._loop.set_default_executor(ThreadPool(thread_name_prefix="amends-client"))
+        self._loop.set_exception_handler(handle_loop_error)
         self._thread = threading.Thread(target=self._loop.run_forever, name="amends-client", daemon=True)
         self._thread.start()
         self._resumed = threading.Event()
@@ -120,10 +128,12 @@ class _Process:
 
     def loop(self) -> LoopThread:
         """Return this process's loop, and start it if necessary."""
+        refuse_green_threads()
         if self._broken:
             raise ClientClosedError(
                 "this process was forked while grpc.aio was in use, so gRPC cannot work in it; end watches and close "
-                "other grpc.aio channels and servers before the fork, or use the spawn start method"
+                "other grpc.aio channels and servers before the fork, start embedded mode after the fork (no "
+                "--preload), or use the spawn start method"
             )
         with self._lock:
             if not self._has_loop():
@@ -147,6 +157,13 @@ class _Process:
     def _in_child(self) -> None:
         self._lock = threading.RLock()
         self._broken |= self._polling_at_fork
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 def _grpc_is_polling() -> bool:

@@ -17,6 +17,7 @@ from amends._client.loop_thread import CHANNELS, Runner, process_loop
 from amends._client.sync_sagas import Driven, SyncAttachedSaga, SyncOpenSaga
 from amends._client.transport import Transport
 from amends._definition.saga import Saga
+from amends._poller import hide_spurious_wakeups
 from amends.errors import ClientClosedError
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1 import saga_pb2
@@ -97,8 +98,9 @@ class SyncSagaClient:
         call_timeout: timedelta = timedelta(seconds=10),
         unavailable_timeout: timedelta | None = None,
     ) -> None:
+        hide_spurious_wakeups()
         self.target = target
-        self._async = _PerProcessClient(
+        self._async: SagaClient = _PerProcessClient(
             target,
             credentials=credentials,
             options=options,
@@ -114,6 +116,7 @@ class SyncSagaClient:
 
     def close(self) -> None:
         """Close this process's connection. Calls in other threads raise `ClientClosedError`."""
+        assert isinstance(self._async, _PerProcessClient)
         self._async.closed = True
         if self._async.connected:
             process_loop().run(self._async.close)

@@ -12,12 +12,13 @@ from typing import Annotated
 import grpc
 import typer
 
+import amends
 from amends._channel import check_target
 from amends._client.transport import Outage, Request, Response, Timeouts, Transport
 from amends._credentials import Credentials
 from amends._formats import cut
 from amends.cli.errors import CommandError
-from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidAddressError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError, EmbeddedError, InvalidAddressError
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_pb2 import Saga
@@ -26,16 +27,35 @@ from amends.v1.saga_service_pb2 import ListSagasRequest
 CALL_TIMEOUT_S = 10.0
 MAX_PAGE_SIZE = 1_000
 DEFAULT_COORDINATOR = "localhost:7070"
+
+
+def _resolve_ledger_url(address: str) -> str:
+    """Replace a ledger's URL with the socket of the application that embeds it."""
+    if not address.strip().lower().startswith(("sqlite", "postgres")) or "://" not in address:
+        return address
+    try:
+        return amends.embedded_address(address)
+    except EmbeddedError as error:
+        raise CommandError(str(error)) from error
+
+
 Coordinator = Annotated[
     str,
     typer.Option(
-        envvar="AMENDS_COORDINATOR", metavar="HOST:PORT", help="Address of the coordinator, or a comma-separated list."
+        envvar="AMENDS_COORDINATOR",
+        metavar="HOST:PORT",
+        callback=_resolve_ledger_url,
+        help="Address of the coordinator, a comma-separated list, or the ledger URL of an embedded one.",
     ),
 ]
 credential_options: ContextVar[dict[str, object]] = ContextVar("credential_options")
 """The global options of the running command, as overrides for `Credentials.from_env`."""
 
 SET_ADDRESS = "Set the address with --coordinator or AMENDS_COORDINATOR."
+FIND_EMBEDDED = (
+    "Start the application. Then run this on its machine and as its user, with its ledger URL, AMENDS_LEDGER_SCHEMA "
+    "and AMENDS_SOCKET_DIR."
+)
 TRANSPORT_ADVICE = {
     "NO_COORDINATOR": SET_ADDRESS,
     "NOT_A_COORDINATOR": SET_ADDRESS,
@@ -134,7 +154,8 @@ def _explain(error: CoordinatorError, address: str) -> Iterator[str]:
     message = cut(error.message, 2_048)
     if error.reason in TRANSPORT_ADVICE:
         yield f"{message} ({cut(error.what_to_do, 512)})" if error.reason == "NO_COORDINATOR" else message
-        yield TRANSPORT_ADVICE[error.reason]
+        is_embedded = error.reason == "NO_COORDINATOR" and address.startswith("unix:") and "/ledger-" in address
+        yield FIND_EMBEDDED if is_embedded else TRANSPORT_ADVICE[error.reason]
         return
     yield f"the coordinator at {address} refused: {message} ({error.reason})"
     for field in error.fields:

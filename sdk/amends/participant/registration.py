@@ -23,6 +23,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from amends._channel import AnyCredentials, Backoff, open_channel
 from amends._failover import FailoverChannel
+from amends._green_threads import refuse_green_threads
 from amends._poller import hide_spurious_wakeups
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
@@ -173,6 +174,7 @@ class SyncAnnouncer:
 
     def start(self) -> None:
         """See `Announcer.start`."""
+        refuse_green_threads()
         if self._loop is None:
             hide_spurious_wakeups()
             self._loop = asyncio.new_event_loop()
@@ -214,13 +216,18 @@ class SyncAnnouncer:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
 
+def new_instance_id() -> str:
+    """Return an id for one start of a participant."""
+    return uuid.uuid4().hex + CHECKED_SUFFIX
+
+
 class Registration:
     """Gives `request` a new instance id and keeps it registered, using tasks on the running event loop."""
 
     def __init__(
         self, request: RegisterParticipantRequest, *, coordinator: str, credentials: AnyCredentials = None
     ) -> None:
-        self.instance_id = request.instance.instance_id = uuid.uuid4().hex + CHECKED_SUFFIX
+        self.instance_id = request.instance.instance_id = new_instance_id()
         self.accepted = asyncio.Event()
         self._failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._request, self._coordinator = request, coordinator

@@ -12,7 +12,7 @@ import logging
 import signal
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import Protocol, Self
 
 import grpc
 
@@ -39,13 +39,24 @@ SERVER_OPTIONS = (
 )
 
 
+class _Registered(Protocol):
+    """What the server needs of a `Registration`. An embedded server has none."""
+
+    instance_id: str
+    accepted: asyncio.Event
+
+    async def wait_for(self, event: asyncio.Event) -> None: ...
+    async def stop_renewing(self) -> None: ...
+    async def deregister(self) -> None: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Running:
     server: grpc.aio.Server
     port: int
     health: Health
     streams: CallStreamHandler
-    registration: Registration
+    registration: _Registered
     in_flight: CallsInFlight
     threads: HandlerThreads
     stop_requested: asyncio.Event
@@ -225,8 +236,7 @@ class ParticipantServer:
             descriptors=descriptors_of(self._services.values()),
             instance=ParticipantInstance(address=arguments.with_port(self._advertise, port), capacity=self._capacity),
         )
-        log.info("participant %s listens on %s:%d: %s", self._name, self._host, port, ", ".join(self._services))
-        registration = Registration(request, coordinator=self._coordinator, credentials=self._credentials)
+        registration = self._register(request, port)
         calls.streaming_instance_id = registration.instance_id if self._call_streams else None
         return _Running(
             server=server,
@@ -238,6 +248,11 @@ class ParticipantServer:
             threads=threads,
             stop_requested=asyncio.Event(),
         )
+
+    def _register(self, request: RegisterParticipantRequest, port: int) -> _Registered:
+        services = ", ".join(request.services)
+        log.info("participant %s listens on %s:%d: %s", self._name, self._host, port, services)
+        return Registration(request, coordinator=self._coordinator, credentials=self._credentials)
 
     def _listen(self, server: grpc.aio.Server) -> int:
         address = arguments.with_port(self._host, self._requested_port)

@@ -34,10 +34,14 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
+    from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.engine.registry.announcements import Announced, Announcement, StaticParticipant
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
+
+EMBEDDED_NAME = "amends-embedded"
+"""The default name of an embedded participant. Once a service has moved out, its only participant gets these calls."""
 
 LEASE_SLACK_US = 3_600_000_000
 """Another node may grant leases that are this much longer than our own."""
@@ -197,6 +201,9 @@ class Registry:
         """Return descriptors by participant name, live participants first."""
         return self._known.schemas(self._clock.now())
 
+    def check_plan(self, plan: Plan) -> None:
+        """Accept any new definition, because its participants may register later."""
+
     def serving(self, service: str) -> Sequence[str]:
         """See `Directory.serving`."""
         now = self._clock.now()
@@ -212,6 +219,13 @@ class Registry:
         """See `Directory.instances`."""
         now = self._clock.now()
         rows = self._known.serving_as(participant, service) if participant else self._known.serving(service)
+        if (
+            not rows
+            and participant == EMBEDDED_NAME
+            and len(heirs := self.serving(service)) == 1
+            and heirs[0] != participant
+        ):
+            return self.instances(service=service, participant=heirs[0])
         return [row for row in rows if row.lease_end_time > now]
 
     def _own_barrier_methods(self, announcement: Announcement) -> frozenset[str] | None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
-import structlog
 from google.protobuf.message import DecodeError
 
 from amends.v1 import saga_service_pb2 as pb
@@ -16,6 +15,7 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, write_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.validation import NAME, page_token
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 
@@ -42,7 +42,7 @@ PAGE_LIMIT_BYTES = 1 << 20
 """A page ends early at this size, which leaves its last item room within a client's default 4 MiB."""
 
 
-_log: Any = structlog.get_logger("amends_coordinator.grpc_api.saga_list")
+_log = get_logger("amends_coordinator.grpc_api.saga_list")
 
 
 class SagaQuery(NamedTuple):

@@ -9,9 +9,8 @@ from __future__ import annotations
 import dataclasses
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import structlog
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
@@ -20,6 +19,7 @@ from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, re
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
 from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, purged
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import (
     UNLIMITED_QUOTA,
     DefinitionPage,
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 __all__ = ["MemoryLedger", "MemoryStore"]
 
-_log: Any = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 _UNREADABLE_PAUSE_US = 60_000_000
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
-import structlog
 from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ Begin: TypeAlias = "Callable[[Connection], None]"
 MAX_CONFLICT_ATTEMPTS = 5
 """Immediate attempts after a deadlock or serialization failure, before normal backoff applies."""
 
-_log: Any = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class DataRefusedError(Exception):

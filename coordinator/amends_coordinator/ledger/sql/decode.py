@@ -13,7 +13,6 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
-import structlog
 from sqlalchemy import Boolean, Integer, LargeBinary, String, and_, func, literal, or_
 from sqlalchemy.exc import DataError, DBAPIError, SQLAlchemyError
 
@@ -47,6 +46,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
 from amends_coordinator.ports.ledger.waiting import from_column
 
@@ -69,7 +69,7 @@ LAST_INSTANT = Instant(253_402_300_799_999_999)
 NO_TIME_CHECK = ""
 """The value of `time_check` that disables the timestamp filter."""
 
-_log: Any = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 def stored_saga(

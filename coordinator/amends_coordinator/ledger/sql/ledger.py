@@ -9,8 +9,6 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import structlog
-
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
@@ -28,6 +26,7 @@ from amends_coordinator.ledger.sql.write import commands, tasks
 from amends_coordinator.ledger.sql.write.batch import Applied
 from amends_coordinator.ledger.sql.write.commands import SagaLockedError
 from amends_coordinator.ledger.sql.write.writer import BatchWritten, Statistics, Writer
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import (
     UNLIMITED_QUOTA,
     AbortResult,
@@ -43,8 +42,9 @@ from amends_coordinator.ports.ledger import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
+    from typing import Any
 
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, Row
 
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
         ParticipantRow,
         Write,
     )
-    from amends_coordinator.ports.ledger.cluster import ClusterView, Member, RegistryChanges, SlotClaim
+    from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, RegistryChanges, SlotClaim
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
     from amends_coordinator.ports.ledger.outcomes import Outcomes
@@ -78,12 +78,15 @@ if TYPE_CHECKING:
 UNREADABLE_PAUSE_US = 60_000_000
 """How long an unreadable saga is postponed."""
 
-_log: Any = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 T = TypeVar("T")
 
 DEAD_LETTER_BATCH = 100
 """The maximum number of dead letters opened per transaction."""
+
+FOREIGN_NODE_PAUSE_S = 0.25
+"""The delay between looks at the heartbeat of another application's node."""
 
 LOCKED_PAUSE_S = 0.05
 """The delay before retrying a command whose saga row is locked."""
@@ -131,7 +134,9 @@ class SqlLedger:
         retry_timeout_s: float = 5.0,
         batch_written: BatchWritten | None = None,
         letters_opened: LettersOpened | None = None,
+        application: Application | None = None,
     ) -> None:
+        self._application = application
         self._dialect = dialect
         self._letters_opened = letters_opened
         self._batch_written = batch_written
@@ -173,14 +178,8 @@ class SqlLedger:
             plans=PlanCache(plans),
         )
 
-        def register(connection: Connection) -> None:
-            self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
-            self.unlimited_until = migrate.unlimited_until(connection)
-            register_key(connection, self._dialect, node)
-            membership.register(connection, self._dialect, node, lease_s)
-
         try:
-            await access.writer.run_unfenced(register, wait_briefly=False)
+            await self._register(access, lease_s)
             # Heartbeats have not begun, so a node with peers leaves further pages to the sweepers.
             await access.release(handover.of_fenced_nodes, whole=not self.shared)
         except BaseException:
@@ -189,6 +188,23 @@ class SqlLedger:
         self._access = access
         with suppress(LedgerError):  # The next start reports them again.
             await self._report_newer_formats(access)
+
+    async def _register(self, access: _Access, lease_s: float) -> None:
+        """Join the cluster. A node of another application may have been killed, so wait for its next heartbeat."""
+
+        def register(connection: Connection) -> Row[Any] | None:
+            self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
+            self.unlimited_until = migrate.unlimited_until(connection)
+            foreign = membership.register(connection, self._dialect, access.node, lease_s, self._application)
+            if foreign is None:
+                register_key(connection, self._dialect, access.node)
+            return foreign
+
+        heartbeats: dict[str, Instant | None] = {}
+        while (foreign := await access.writer.run_unfenced(register, wait_briefly=False)) is not None:
+            if heartbeats.setdefault(foreign.node_id, foreign.heartbeat_time) != foreign.heartbeat_time:
+                raise membership.foreign_node_error(foreign, self._application, self._dialect.place)
+            await asyncio.sleep(FOREIGN_NODE_PAUSE_S)
 
     async def _report_newer_formats(self, access: _Access) -> None:
         """Open dead letters for sagas that a newer release wrote, because this node never claims them."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import and_, bindparam, case, exists, false, func, or_, select, text, true, update
 
@@ -21,14 +21,14 @@ from amends_coordinator.ledger.sql.schema import (
     node,
     saga,
 )
-from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError, NodeFencedError
-from amends_coordinator.ports.ledger.cluster import ClusterView, Member, SlotClaim
+from amends_coordinator.ports.ledger import ForeignNodeError, LedgerSchemaError, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotClaim
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from sqlalchemy import ColumnElement, Connection
+    from sqlalchemy import ColumnElement, Connection, Row
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
@@ -52,17 +52,65 @@ _LOCK_OWN_ROW = (
 _UNRELEASED = select(node).where(~node.c.released).order_by(node.c.started_time, node.c.node_id)
 
 
-def register(connection: Connection, dialect: SqlDialect, node_id: NodeId, lease_s: float) -> None:
-    """Insert this node's row. On an unshared ledger the caller holds the lock, so all other nodes are dead."""
-    # The row lock keeps a contracting migration from overlooking this node.
-    oldest = connection.execute(select(compatibility.c.oldest_revision).with_for_update(read=True)).scalar()
+def register(
+    connection: Connection, dialect: SqlDialect, node_id: NodeId, lease_s: float, application: Application | None = None
+) -> Row[Any] | None:
+    """Insert this node's row, or return that of a node which it must not run beside.
+
+    On an unshared ledger the caller holds the lock, so all other nodes are dead.
+    """
+    # The row lock keeps a contracting migration, or an embedded node that starts now, from overlooking this node.
+    locked = select(compatibility.c.oldest_revision).with_for_update(read=application is None)
+    oldest = connection.execute(locked).scalar()
     if oldest is not None and oldest > REVISION:
         raise LedgerSchemaError(f"the ledger at {dialect.place} needs revision {oldest} or later: upgrade amends")
+    if dialect.shared and (foreign := _foreign_node(connection, application)) is not None:
+        return foreign
     started_time = _DATABASE_TIME if dialect.shared else Instant(time.time_ns() // 1_000)
     row = {"node_id": node_id, "fenced": False, "format": FORMAT, "revision": REVISION}
+    if application is not None:
+        row["application"] = json.dumps({"name": application.name, "services": sorted(application.services)})
     connection.execute(dialect.insert_new(node).values(started_time=started_time, lease_us=round(lease_s * 1e6), **row))
     if not dialect.shared:
         connection.execute(update(node).where(node.c.node_id != node_id, ~node.c.fenced).values(fenced=True))
+    return None
+
+
+def _foreign_node(connection: Connection, application: Application | None) -> Row[Any] | None:
+    """Return a node that runs another application and holds a lease. Those whose lease has ended are fenced."""
+    now = connection.execute(select(_DATABASE_TIME)).scalar_one()
+    for row in connection.execute(select(node).where(~node.c.fenced).order_by(node.c.node_id)).all():
+        other = _application(row)
+        if other == application or (other and application and other.is_version_of(application)):
+            continue
+        if (row.heartbeat_time or row.started_time) + row.lease_us > now:
+            return row
+        connection.execute(update(node).where(node.c.node_id == row.node_id).values(fenced=True))
+    return None
+
+
+def foreign_node_error(row: Row[Any], application: Application | None, place: str) -> ForeignNodeError:
+    other = _application(row)
+    if other is None:
+        advice = "Connect to it with SagaClient and ParticipantServer, stop it first, or embed another ledger"
+        return ForeignNodeError(f"a separate coordinator (node {row.node_id}) uses the ledger at {place}. {advice}")
+    found = f"node {row.node_id} uses the ledger at {place}, embedded in {_describe(other)}"
+    if application is None:
+        return ForeignNodeError(f"{found}. Stop all processes of that application before you start a coordinator")
+    return ForeignNodeError(
+        f"{found}, but this process is {_describe(application)}. Give each application its own database or "
+        "AMENDS_LEDGER_SCHEMA. If this is a new version, keep its name, and add and remove services in separate "
+        "deployments"
+    )
+
+
+def _application(row: Row[Any]) -> Application | None:
+    stored = json.loads(row.application)
+    return None if stored is None else Application(name=stored["name"], services=frozenset(stored["services"]))
+
+
+def _describe(application: Application) -> str:
+    return f"application {application.name} with services [{', '.join(sorted(application.services))}]"
 
 
 def heartbeat(connection: Connection, node_id: NodeId, now: Instant) -> None:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0016"
+REVISION = "0017"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -146,6 +146,12 @@ node = Table(
     _added("lease_us", BigInteger(), "0", "How long its heartbeat may pause, in microseconds."),
     _added_flag("released", "Whether it is fenced and all its sagas were released."),
     _added("slots", Text(), "{}", "Its reserved and wanted calls per participant instance, as JSON."),
+    _added(
+        "application",
+        Text(),
+        "null",
+        "The name and services of the application that embeds it, as JSON; null: a separate coordinator.",
+    ),
     comment="The incarnations of coordinator processes that ever held this ledger.",
 )
 

@@ -20,6 +20,19 @@ class SlotClaim(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Application:
+    """The application that embeds a node: the name of its participant and the full names of its services."""
+
+    name: str
+    services: frozenset[str]
+
+    def is_version_of(self, other: Application) -> bool:
+        """Return whether the two differ at most by services that one deployment added or removed."""
+        fewer, more = sorted((self.services, other.services), key=len)
+        return self.name == other.name and fewer <= more and bool(fewer) == bool(more)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
     """An unfenced node. `slots` is keyed by participant instance."""
 

@@ -34,6 +34,10 @@ class LedgerLockedError(LedgerError):
     """Another process holds this ledger. Stop it or use another ledger."""
 
 
+class ForeignNodeError(LedgerLockedError):
+    """A running node belongs to another application, or only one of the two is embedded. Stop one of them."""
+
+
 class LedgerSchemaError(LedgerError):
     """The schema is missing or unsupported. Run `amends migrate` with the right release."""
 

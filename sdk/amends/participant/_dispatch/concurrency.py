@@ -7,9 +7,10 @@ import contextvars
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Hashable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, TypeVar
 
+from amends._threads import ThreadPool
 from amends.participant._wire import log
 from amends.participant.context import StepContext
 
@@ -182,7 +183,7 @@ class HandlerThreads:
     """
 
     def __init__(self, count: int) -> None:
-        self._pool = ThreadPoolExecutor(count, thread_name_prefix="amends-handler")
+        self._pool = ThreadPool(count, thread_name_prefix="amends-handler")
 
     async def run(self, work: Coroutine[Any, Any, T], *, abandoned: Callable[[], None]) -> T:
         """Run a coroutine in a thread with a copy of the current context variables.

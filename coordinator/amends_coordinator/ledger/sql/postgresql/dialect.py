@@ -94,14 +94,17 @@ _SERVER_STATE = (
     + primary.MAY_BE_READ_ONLY
 )
 _SCHEMA_IS_USABLE = text("SELECT has_schema_privilege(oid, 'USAGE') FROM pg_namespace WHERE nspname = :schema")
-# The first schema on the search path that holds a ledger, or else the schema in which the role creates tables.
+# The first schema on the search path that holds a ledger, or else the schema for a new one. Unless someone has chosen a
+# search path, an embedded node creates its ledger in `amends_ledger`, and every node finds it there.
 _FIND_SCHEMA = text("""
+WITH own AS (SELECT 'amends_ledger'::name AS name WHERE current_setting('search_path') = '"$user", public')
 SELECT coalesce((
     SELECT nspname FROM pg_namespace
     JOIN pg_class ON relnamespace = pg_namespace.oid JOIN pg_attribute ON attrelid = pg_class.oid
-    WHERE nspname = ANY(current_schemas(false)) AND relname = 'saga' AND attname = 'input_hash_recipe'
+    WHERE (nspname = ANY(current_schemas(false)) OR nspname IN (SELECT name FROM own))
+    AND relname = 'saga' AND attname = 'input_hash_recipe'
     ORDER BY array_position(current_schemas(false), nspname) LIMIT 1
-), current_schema())
+), (SELECT name FROM own WHERE :embedded), current_schema())
 """)
 
 
@@ -116,7 +119,7 @@ class PostgresqlDialect:
     )
     upgrades_on_open = False
 
-    def __init__(self, url: URL, *, schema: str = "", lease_s: float = 10.0) -> None:
+    def __init__(self, url: URL, *, schema: str = "", lease_s: float = 10.0, embedded: bool = False) -> None:
         # PostgreSQL would silently truncate a longer name.
         if not schema.isprintable() or len(schema.encode()) > 63 or schema.startswith(("pg_", "$")):
             raise LedgerError(
@@ -124,6 +127,7 @@ class PostgresqlDialect:
             )
         self._url = url
         self._schema = schema
+        self._embedded = embedded
         self._lease_s = lease_s
         self._set_local = ""
         self._replan_s = 0.0
@@ -323,7 +327,7 @@ class PostgresqlDialect:
 
     def _inspect_server(self, connection: Connection) -> str:
         """Find the ledger's schema, and return a statement that applies the settings which this server supports."""
-        self._schema = self._schema or connection.execute(_FIND_SCHEMA).scalar() or ""
+        self._schema = self._schema or connection.execute(_FIND_SCHEMA, {"embedded": self._embedded}).scalar() or ""
         supported = set(connection.exec_driver_sql("SELECT name FROM pg_settings").scalars())
         calls = [
             f"set_config('{name}', {sql.quote(value)}, true)"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import structlog
 from sqlalchemy import ColumnElement, Select, and_, bindparam, func, literal, or_, select, tuple_
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
@@ -15,6 +14,7 @@ from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.read.payloads import outline_columns
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import (
     AuditEntry,
     AuditPage,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ports.ledger import LetterFilter
 
-_log: Any = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 _LETTER = schema.dead_letter
 _WITH_CALL = _LETTER.join(schema.saga, schema.saga.c.id == _LETTER.c.saga_id).outerjoin(

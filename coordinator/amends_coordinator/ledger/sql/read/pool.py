@@ -12,11 +12,11 @@ server had newer rows (S11). The commit runs while the query does, and many quer
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from amends._threads import ThreadPool
 from amends_coordinator.ledger.sql.connection import unavailable
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 
@@ -49,7 +49,7 @@ class ReadPool:
         self._engine = dialect.reader_engine(connections)
         self._engine.update_execution_options(keyring=dialect.keyring)
         self._bound_s = min(dialect.response_timeout_s, FOREVER_S)
-        self._threads = ThreadPoolExecutor(max_workers=connections, thread_name_prefix="ledger-read")
+        self._threads = ThreadPool(max_workers=connections, thread_name_prefix="ledger-read")
         self._generation = 0
         """A connection is replaced before its next query if this or the writer's server has changed."""
 

@@ -8,7 +8,6 @@ from functools import partial
 from itertools import accumulate, groupby
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-import structlog
 from cachetools import LRUCache
 from msgspec.structs import replace
 from sqlalchemy import Select, and_, bindparam, case, false, func, literal, select, text, true, tuple_
@@ -33,6 +32,7 @@ from amends_coordinator.ledger.sql.read.payloads import (
     saga_columns,
     size_of,
 )
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import (
     DefinitionPage,
     InstanceRow,
@@ -76,7 +76,7 @@ LETTER_BYTES = 1_024
 DEFAULT_CACHE_KIB, LIST_CACHE_KIB = 2_000, 16_384
 """The page cache of a SQLite reader. Lists scan large indexes repeatedly, but payloads would only fill the cache."""
 
-_log: Any = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 UNFINISHED_STATES = tuple(state for state in SagaState if not state.ended)
 

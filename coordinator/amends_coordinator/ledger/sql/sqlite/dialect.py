@@ -10,6 +10,7 @@ import stat
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
+from weakref import WeakSet
 
 from sqlalchemy import create_engine, event
 from sqlalchemy.dialects.sqlite import insert as sqlite_insert
@@ -221,6 +222,14 @@ class FileLock:
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self._descriptor = descriptor
+        _HELD.add(self)
+
+    def close_inherited(self) -> None:
+        """Close a forked child's copy, which would keep the ledger locked after the parent has crashed."""
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
 
     def release(self) -> None:
         if self._descriptor is not None:
@@ -228,3 +237,12 @@ class FileLock:
             with contextlib.suppress(OSError):
                 fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may hold a copy of the descriptor
                 os.close(descriptor)
+
+
+def _close_inherited_locks() -> None:
+    for lock in _HELD:
+        lock.close_inherited()
+
+
+_HELD: WeakSet[FileLock] = WeakSet()
+os.register_at_fork(after_in_child=_close_inherited_locks)

@@ -31,8 +31,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-import structlog
-
 from amends_coordinator.ledger.sql.connection import Begin, DataRefusedError, LockWaitError, WriteConnection
 from amends_coordinator.ledger.sql.membership import lock_own_row
 from amends_coordinator.ledger.sql.write.batch import (
@@ -48,6 +46,7 @@ from amends_coordinator.ledger.sql.write.batch import (
 )
 from amends_coordinator.ledger.sql.write.decision_queue import DecisionQueue
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NewSaga, Write, WriteRefusedError
 
 if TYPE_CHECKING:
@@ -85,7 +84,7 @@ CHECK_INTERVAL_S = 0.5
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
 
-_log: Any = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)

@@ -1,0 +1,90 @@
+"""What a coordinator inside an application does differently: its settings, its socket and its participant."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from amends_coordinator.ledger.factory import MEMORY_URL, dialect_of
+from amends_coordinator.ports.ledger import LedgerError
+from amends_coordinator.ports.ledger.cluster import Application
+from amends_coordinator.settings import Settings, SettingsError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from amends_coordinator.engine.registry.announcements import Announcement
+
+_SERVER_PREFIXES = ("tls_", "jwt_", "log_")
+_SERVER_SETTINGS = frozenset({
+    "auth_file", "health_port", "host", "insecure", "jwks", "participant_ca_file", "participant_cert_file",
+    "participant_key_file", "port", "prometheus_port", "workers",
+    *(name for name in Settings.model_fields if name.startswith(_SERVER_PREFIXES)),
+})  # fmt: skip
+"""The settings of ports, of their protection and of the process. They keep their defaults in an application."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Embedding:
+    """The application around a coordinator.
+
+    Attributes:
+        api_address: The `unix:` address that the API listens on instead of a port.
+        participant: The application's services. They are already listening.
+        stop_participant: Awaited at shutdown, after the engine has drained and before the API closes.
+    """
+
+    api_address: str
+    participant: Announcement
+    stop_participant: Callable[[], Awaitable[None]]
+
+    @property
+    def application(self) -> Application:
+        return Application(name=self.participant.participant, services=frozenset(self.participant.services))
+
+
+class EmbeddedSettings(Settings):
+    """Settings that open no port and leave the application's telemetry alone."""
+
+    @classmethod
+    def of(cls, url: str, given: Mapping[str, object]) -> Settings:
+        """Apply `given` over the environment. Raises `SettingsError`, or `LedgerError` for the URL."""
+        faults = [
+            f"settings has {name!r}, which {'the url argument sets' if name == 'ledger_url' else _why_unused(name)}."
+            for name in given
+            if name in _SERVER_SETTINGS or name == "ledger_url" or name not in Settings.model_fields
+        ]
+        if faults:
+            raise SettingsError(faults)
+        ledger_identity(url, "")
+        defaults = {name: Settings.model_fields[name].default for name in _SERVER_SETTINGS}
+        return cls.load(ledger_url=url, **defaults, **given)
+
+    def _otel_variables(self) -> Mapping[str, str]:
+        """Only `otlp_endpoint` turns exports on, because the `OTEL_*` variables are meant for the application."""
+        if not self.otlp_endpoint:
+            return {"OTEL_PROPAGATORS": os.environ.get("OTEL_PROPAGATORS", "")}
+        return {name: value for name, value in os.environ.items() if not name.endswith("_EXPORTER")}
+
+
+def _why_unused(name: str) -> str:
+    return "applies only to `amends serve`" if name in _SERVER_SETTINGS else "is not a coordinator setting"
+
+
+def ledger_identity(url: str, schema: str) -> str:
+    """Return text that is the same for all spellings of one ledger's URL. It has no password.
+
+    Raises:
+        LedgerError: The URL is invalid, or names a ledger in memory.
+    """
+    from amends_coordinator.ledger.sql.urls import parse  # slow to import
+
+    if url.strip() in {MEMORY_URL, ":memory:", "sqlite://", "sqlite:///:memory:"}:
+        raise LedgerError(
+            "a ledger in memory would lose its sagas in a crash: use sqlite:///sagas.db, or amends.testing in tests"
+        )
+    dialect, parsed = dialect_of(url, schema=schema), parse(url)
+    if not dialect.shared:
+        return os.path.realpath(dialect.place)
+    return f"{dialect.place} {parsed.username} {parsed.query.get('options')}"  # these two may select the schema

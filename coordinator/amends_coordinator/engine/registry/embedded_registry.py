@@ -1,0 +1,84 @@
+"""The registry of a coordinator inside an application."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
+from amends_coordinator.engine.registry.announcements import Announced, barrier_methods
+from amends_coordinator.engine.registry.known_participants import FOREVER
+from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
+    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.engine.registry.announcements import Announcement
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger import Ledger
+    from amends_coordinator.ports.telemetry import Telemetry
+
+
+class EmbeddedRegistry(Registry):
+    """Adds the process's own participant, which hides any other of the same name or service.
+
+    That participant is never stored, because its address means nothing on another host.
+    """
+
+    def __init__(self, own: Announcement, *, ledger: Ledger, clock: Clock, telemetry: Telemetry, lease_us: int) -> None:
+        super().__init__(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us)
+        assert own.descriptors is not None
+        self._name, self._services, self._descriptors = own.participant, frozenset(own.services), own.descriptors
+        services, now = tuple(sorted(own.services)), clock.now()
+        instance = InstanceRow(
+            participant=own.participant,
+            instance_id=own.instance_id,
+            address=own.address,
+            capacity=own.capacity,
+            lease_end_time=FOREVER,
+            services=services,
+            barrier_methods=barrier_methods(own.descriptors),
+        )
+        stored = own.descriptors.SerializeToString(deterministic=True)
+        row = ParticipantRow(name=self._name, services=services, descriptors=stored, created_time=now, updated_time=now)
+        self._own = Announced(participant=row, instances=(instance,))
+
+    def participants(self) -> Sequence[Announced]:
+        others = (each for each in super().participants() if each.participant.name != self._name)
+        return sorted((self._own, *others), key=lambda each: each.participant.name)
+
+    def schemas(self) -> dict[str, FileDescriptorSet]:
+        own = {self._name: self._descriptors}
+        return own | super().schemas() | own
+
+    def serving(self, service: str) -> Sequence[str]:
+        return [self._name] if service in self._services else super().serving(service)
+
+    def may_serve(self, participant: str, service: str) -> bool:
+        return service in self._services if participant == self._name else super().may_serve(participant, service)
+
+    def instances(self, *, service: str, participant: str) -> Sequence[InstanceRow]:
+        if service in self._services and participant in {"", self._name}:
+            return self._own.instances
+        return super().instances(service=service, participant=participant)
+
+    def check_plan(self, plan: Plan) -> None:
+        """Refuse a step that nothing serves: unlike a remote participant, the application cannot add it later."""
+        known = {(each.participant.name, name) for each in self.participants() for name in each.participant.services}
+        faults: dict[str, None] = {}
+        for step in (*plan.steps, *plan.on_compensated):
+            for _, call in step.calls():
+                service = call.method.partition("/")[0]
+                serving = {participant for participant, name in known if name == service}
+                if not serving:
+                    faults[f"this application does not serve {service}: add it to services= of amends.embedded"] = None
+                elif step.participant and step.participant not in serving and service in self._services:
+                    faults[
+                        f"participant {step.participant} is not in this application: remove participant= from the "
+                        f'step, or pass name="{step.participant}" to amends.embedded'
+                    ] = None
+        if faults:
+            raise InvalidDefinitionError(tuple(Violation("steps", text) for text in faults))

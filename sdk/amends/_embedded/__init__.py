@@ -1,0 +1,1 @@
+"""Embedded mode: a coordinator and a participant inside the application's process."""

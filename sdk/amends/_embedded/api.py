@@ -1,0 +1,193 @@
+"""The public functions of embedded mode. They import the coordinator only when they are called."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import traceback
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from amends._client.client import SagaClient
+from amends._client.loop_thread import process_loop
+from amends._client.sync_client import SyncSagaClient
+from amends._embedded.node import Node, Options, identify
+from amends._embedded.sockets import address_of, link_path
+from amends._green_threads import refuse_green_threads
+from amends.errors import ClientClosedError, EmbeddedError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    import grpc
+
+    from amends._client.transport import Transport
+
+    NewRelay = Callable[..., AbstractAsyncContextManager[object]]
+
+DEFAULT_NAME = "amends-embedded"
+"""The coordinator knows this name too. It hands this participant's calls to whichever one has replaced it."""
+EXIT_CHECK_S = 0.1
+
+
+@asynccontextmanager
+async def embedded(
+    url: str,
+    *,
+    services: Iterable[object] = (),
+    name: str = DEFAULT_NAME,
+    settings: Mapping[str, object] | None = None,
+    relay: NewRelay | None = None,
+    threads: int = 16,
+    interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
+) -> AsyncGenerator[SagaClient]:
+    """Run a coordinator and your services on the current event loop, and yield a client for them.
+
+        async with amends.embedded("sqlite:///sagas.db", services=[hotels]) as client:
+            outcome = await client.run(trip, Trip("Rome"))
+
+    Entering creates or upgrades the ledger and resumes its sagas. Leaving waits for the calls in flight. Unfinished
+    sagas continue at another worker, or after the next start. It needs the `coordinator` extra and opens no TCP port.
+
+    Args:
+        url: The ledger: `sqlite:///file` for one process, or `postgresql://…` for any number.
+        services: Each `Service` and gRPC servicer that the sagas call.
+        name: The name of their participant, as for `ParticipantServer`.
+        settings: Coordinator settings by their lower-case names, such as `{"ledger_schema": "sagas"}`. They override
+            the `AMENDS_*` variables. Settings for ports, TLS, authentication and log output do not apply.
+        relay: Runs an outbox relay for as long as the coordinator. It is called as `relay(client=client)`, so
+            `functools.partial(Relay, sessions)` fits.
+        threads: As for `ParticipantServer`.
+        interceptors: As for `ParticipantServer`.
+
+    Raises:
+        EmbeddedError: This set-up cannot work. The message says what to change.
+        InvalidParticipantError: A service, the name or an interceptor is invalid.
+        UnsupportedRuntimeError: gevent or eventlet has patched threads.
+    """
+    node = _new_node(url, services, name, settings, threads, interceptors)
+    client = _Client(node)
+    await node.start(client, relay and partial(relay, client=client))
+    try:
+        yield client
+    finally:
+        await node.stop()
+
+
+def embedded_sync(
+    url: str,
+    *,
+    services: Iterable[object] = (),
+    name: str = DEFAULT_NAME,
+    settings: Mapping[str, object] | None = None,
+    relay: NewRelay | None = None,
+    threads: int = 16,
+    interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
+) -> SyncSagaClient:
+    """Run a coordinator and your services on a background thread, and return a blocking client for them.
+
+        sagas = amends.embedded_sync("postgresql://db/shop", services=[hotels])
+
+    It has the arguments and errors of `embedded`. Call it once in each process, after any fork. The coordinator stops
+    when you close the client, leave its `with` block, or the program ends.
+    """
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        raise EmbeddedError(
+            "embedded_sync() would block the running event loop: use `async with amends.embedded(...)`, for example in "
+            "the application's lifespan, or call it through asyncio.to_thread"
+        )
+    node = _new_node(url, services, name, settings, threads, interceptors)
+    client = _Client(node)
+    blocking = _SyncClient(node, client)
+    _ExitWatcher(blocking).start()
+    try:
+        process_loop().run(lambda: node.start(client, relay and partial(relay, client=client)))
+    except BaseException:
+        blocking.close()  # after Ctrl-C the start is still being cancelled
+        raise
+    return blocking
+
+
+def embedded_address(url: str, *, settings: Mapping[str, object] | None = None) -> str:
+    """Return the `unix:` address at which this user reaches the application that embeds a ledger on this machine.
+
+    The address stays the same across restarts. With several workers it leads to one that is running.
+
+    Args:
+        url: The application's ledger URL. The password may be left out.
+        settings: The application's settings, if they have a `ledger_schema`.
+
+    Raises:
+        EmbeddedError: The URL is invalid, or the socket directory is unsafe.
+    """
+    return address_of(link_path(identify(url, settings)[1]))
+
+
+class _Client(SagaClient):
+    """Fails at once when the node is gone, instead of retrying."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node.address)
+        self._node = node
+
+    def _connection(self) -> Transport:
+        self._node.check_usable()
+        if self._transport is None:
+            raise ClientClosedError("this client is closed, because its embedded coordinator has stopped")
+        return self._transport
+
+
+class _SyncClient(SyncSagaClient):
+    """Stops the node when it is closed."""
+
+    def __init__(self, node: Node, client: SagaClient) -> None:
+        self.target, self._node, self._async = node.address, node, client
+        self.closed = threading.Event()
+
+    def close(self) -> None:
+        """Wait for the calls in flight, and stop the coordinator."""
+        if not self._node.inherited and not self.closed.is_set():
+            process_loop().run(self._node.stop)
+            self.closed.set()
+
+
+class _ExitWatcher(threading.Thread):
+    """Closes a client when the program ends. An `atexit` handler runs too late: it cannot start threads."""
+
+    def __init__(self, client: _SyncClient) -> None:
+        super().__init__(name="amends-exit-watcher", daemon=False)
+        self._client = client
+
+    def run(self) -> None:
+        while not self._client.closed.wait(EXIT_CHECK_S):
+            others = (each for each in threading.enumerate() if not each.daemon and not isinstance(each, _ExitWatcher))
+            if not any(each.is_alive() for each in others):
+                self._client.close()
+
+
+def _new_node(
+    url: str,
+    services: Iterable[object],
+    name: str,
+    settings: Mapping[str, object] | None,
+    threads: int,
+    interceptors: Sequence[grpc.aio.ServerInterceptor],
+) -> Node:
+    refuse_green_threads()
+    _refuse_gunicorn_master()
+    return Node(
+        Options(url=url, services=services, name=name, settings=settings, threads=threads, interceptors=interceptors)
+    )
+
+
+def _refuse_gunicorn_master() -> None:
+    """Otherwise the mistake would show only at each worker's first request."""
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_globals.get("__name__") == "gunicorn.arbiter" and frame.f_code.co_name in {"setup", "start"}:
+            raise EmbeddedError(
+                "embedded mode cannot start in gunicorn's master process, because it does not survive the fork. Drop "
+                "--preload (preload_app), or start it in the post_worker_init hook"
+            )

@@ -1,0 +1,241 @@
+"""Starts and stops the coordinator and the participant of one process.
+
+Start: the participant, the coordinator, the client, the outbox relay. The participant comes first, so that resumed
+sagas find it. Stop: the relay, the engine's calls in flight, the participant, the API, the ledger, the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import os
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from amends._embedded.participant import LocalServer
+from amends._embedded.sockets import NodeSockets, address_of
+from amends.errors import EmbeddedError
+from amends.participant import _arguments as arguments
+from amends.participant._dispatch.concurrency import wait_uninterrupted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    import grpc
+
+    from amends_coordinator import bootstrap
+
+log = logging.getLogger("amends.coordinator")
+
+LOCK_RETRY_S = 0.1
+LOCK_SLACK_S = 2.0
+"""A start waits this much longer for a SQLite ledger than the previous process may take to drain."""
+PARTICIPANT_GRACE_S = 1.0
+"""The engine has already waited for the calls in flight."""
+
+_SQLITE_ADVICE = (
+    "A SQLite ledger serves one embedded coordinator. Use one worker, or a postgresql:// URL for several. Other "
+    "programs can connect with SagaClient(amends.embedded_address(url))"
+)
+_RUNNING: set[Node] = set()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """The arguments of `embedded`."""
+
+    url: str
+    services: Iterable[object]
+    name: str
+    settings: Mapping[str, object] | None
+    threads: int
+    interceptors: Sequence[grpc.aio.ServerInterceptor]
+
+
+def identify(url: object, settings: Mapping[str, object] | None) -> tuple[bootstrap.Settings, str]:
+    """Return the settings and the identity of the ledger. Raises `EmbeddedError`."""
+    _require_extra()
+    from amends_coordinator import bootstrap
+
+    if not isinstance(url, str) or not url.strip():
+        shown = repr(url) if url is None or isinstance(url, str) else type(url).__name__
+        raise EmbeddedError(f'the ledger URL must be a string such as "sqlite:///sagas.db", got {shown}')
+    try:
+        loaded = bootstrap.EmbeddedSettings.of(url, settings or {})
+        return loaded, bootstrap.ledger_identity(url, loaded.ledger_schema)
+    except (bootstrap.SettingsError, bootstrap.LedgerError) as error:
+        raise EmbeddedError(str(error).replace("expected memory:, ", "expected ")) from None
+
+
+class Node:
+    """One embedded coordinator with its participant. Create it anywhere, then use it on one event loop."""
+
+    def __init__(self, options: Options) -> None:
+        if any(node.inherited for node in _RUNNING):
+            raise forked_error()
+        self._settings, self._identity = identify(options.url, options.settings)
+        self._sockets, self._pid = NodeSockets(self._identity), os.getpid()
+        self.address = address_of(self._sockets.api)
+        self._name, self._services = options.name, arguments.items(options.services)
+        self._server = LocalServer(
+            options.name,
+            coordinator=self.address,
+            threads=options.threads,
+            interceptors=options.interceptors,
+            stop_grace_s=PARTICIPANT_GRACE_S,
+        )
+        self._server.socket_address = address_of(self._sockets.participant)
+        for service in self._services:
+            self._server.add(service)
+        self._started, self._stop_requested, self._stopping = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._failure: BaseException | None = None
+
+    @property
+    def inherited(self) -> bool:
+        """Whether the node belongs to a parent process."""
+        return os.getpid() != self._pid
+
+    def check_usable(self) -> None:
+        """Raise `EmbeddedError` if no call can reach the coordinator any more."""
+        if self.inherited:
+            raise forked_error()
+        if self._failure is not None:
+            message = f"the embedded coordinator has stopped: {self._failure}. Restart the application"
+            raise EmbeddedError(message) from self._failure
+
+    async def start(
+        self,
+        client: AbstractAsyncContextManager[object],
+        relay: Callable[[], AbstractAsyncContextManager[object]] | None,
+    ) -> None:
+        """Return once the API is served. `client` and `relay` are open for as long as the node runs."""
+        if self._identity.startswith("/") and any(node._identity == self._identity for node in _RUNNING):  # noqa: SLF001 - same class
+            raise EmbeddedError(f"this process already embeds {self._identity}: share that client, or close it first")
+        _RUNNING.add(self)
+        # In a new context, or every step would inherit the caller's span and request state.
+        self._task = asyncio.create_task(self._run(client, relay), name="amends-node", context=contextvars.Context())
+        try:
+            await _either(self._task, self._started)
+        except asyncio.CancelledError:
+            self._task.cancel()
+            await wait_uninterrupted(self._task)
+            raise
+        if not self._started.is_set():
+            self._task.result()
+
+    async def stop(self) -> None:
+        """Shut down in order. Safe to repeat. If the caller is cancelled, the shutdown continues."""
+        if self._task is not None and not self.inherited:
+            self._stop_requested.set()
+            await asyncio.wait([self._task])
+
+    async def _run(
+        self,
+        client: AbstractAsyncContextManager[object],
+        relay: Callable[[], AbstractAsyncContextManager[object]] | None,
+    ) -> None:
+        from amends_coordinator import bootstrap
+
+        async with AsyncExitStack() as stack:
+            stack.callback(_RUNNING.discard, self)
+            stack.enter_context(bootstrap.standard_logging())
+            stack.callback(self._sockets.remove)
+            self._sockets.remove_stale()
+            await stack.enter_async_context(client)
+            if self._services:
+                await stack.enter_async_context(self._server)
+            ready = asyncio.Event()
+            serving = asyncio.create_task(self._serve(ready), name="amends-coordinator")
+            stack.push_async_callback(self._stop_serving, serving, ready)
+            await _either(serving, ready)
+            if not ready.is_set():
+                serving.result()
+            self._sockets.take_link()
+            keeping = asyncio.create_task(self._sockets.keep_link(), name="amends-socket-link")
+            stack.push_async_callback(_cancel, keeping)
+            if relay is not None:
+                await stack.enter_async_context(relay())
+            log.info("the CLI reaches this application with --coordinator %s", address_of(self._sockets.link))
+            self._started.set()
+            await _either(serving, self._stop_requested)
+
+    async def _serve(self, ready: asyncio.Event) -> None:
+        """Run the coordinator. During a reload, the previous process holds a SQLite ledger until it has drained."""
+        from amends_coordinator import bootstrap
+
+        embedding = bootstrap.Embedding(
+            api_address=self.address, participant=self._announcement(), stop_participant=self._server.stop
+        )
+        loop = asyncio.get_running_loop()
+        limit_s = loop.time() + self._settings.stop_grace_s + LOCK_SLACK_S
+        while True:
+            try:
+                await bootstrap.serve(
+                    self._settings, ready=lambda _: ready.set(), stopping=self._stopping, embedding=embedding
+                )
+            except (bootstrap.SettingsError, bootstrap.CannotListenError, bootstrap.LedgerError) as error:
+                if isinstance(error, bootstrap.ForeignNodeError) or not isinstance(error, bootstrap.LedgerLockedError):
+                    raise EmbeddedError(str(error)) from error
+                if loop.time() >= limit_s:
+                    raise EmbeddedError(f"{error}. {_SQLITE_ADVICE}") from error
+                await asyncio.sleep(LOCK_RETRY_S)
+            else:
+                return
+
+    async def _stop_serving(self, serving: asyncio.Task[None], ready: asyncio.Event) -> None:
+        if not ready.is_set():
+            await _cancel(serving)
+            return
+        self._stopping.set()
+        await wait_uninterrupted(serving)
+        if not serving.cancelled() and (error := serving.exception()) is not None:
+            self._failure = error
+            log.critical("the embedded coordinator has stopped: %s", error, exc_info=error)
+
+    def _announcement(self) -> bootstrap.Announcement:
+        from amends_coordinator import bootstrap
+
+        return bootstrap.Announcement(
+            participant=self._name,
+            services=tuple(self._server.request.services),
+            descriptors=self._server.request.descriptors,
+            instance_id=self._server.instance_id if self._services else "none",
+            address=self._server.socket_address,
+            capacity=0,
+        )
+
+
+def _require_extra() -> None:
+    try:
+        for module in ("amends_coordinator.bootstrap", "alembic", "psycopg", "sqlalchemy"):
+            import_module(module)
+    except ImportError as error:
+        advice = 'In a checkout, run: pip install ".[coordinator]"'
+        raise EmbeddedError(f"embedded mode needs the coordinator extra ({error}). {advice}") from error
+
+
+def forked_error() -> EmbeddedError:
+    return EmbeddedError(
+        "this process was forked after embedded mode had started, and neither the coordinator nor gRPC survives a "
+        "fork. Start it in each worker after the fork: drop gunicorn's --preload, use uWSGI's --lazy-apps, or use the "
+        "spawn start method of multiprocessing"
+    )
+
+
+async def _either(task: asyncio.Task[None], event: asyncio.Event) -> None:
+    """Wait until the task ends or the event is set."""
+    waiting: asyncio.Task[Any] = asyncio.create_task(event.wait(), name="amends-node-wait")
+    try:
+        await asyncio.wait([task, waiting], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        waiting.cancel()
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)

@@ -1,0 +1,48 @@
+"""The participant server of an embedded node."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from amends.errors import EmbeddedError
+from amends.participant.registration import new_instance_id
+from amends.participant.server import ParticipantServer
+from amends.v1.registry_service_pb2 import RegisterParticipantRequest
+
+if TYPE_CHECKING:
+    import grpc
+
+
+class LocalServer(ParticipantServer):
+    """Listens on a Unix socket. It does not register: the node receives `request` directly."""
+
+    socket_address = ""
+    request = RegisterParticipantRequest()
+
+    def _listen(self, server: grpc.aio.Server) -> int:
+        try:
+            return server.add_insecure_port(self.socket_address)
+        except RuntimeError as error:
+            raise EmbeddedError(f"can't listen on {self.socket_address}; set AMENDS_SOCKET_DIR") from error
+
+    def _register(self, request: RegisterParticipantRequest, port: int) -> _NoRegistration:
+        del port
+        self.request = request
+        return _NoRegistration()
+
+
+class _NoRegistration:
+    def __init__(self) -> None:
+        self.instance_id = new_instance_id()
+        self.accepted = asyncio.Event()
+        self.accepted.set()
+
+    async def wait_for(self, event: asyncio.Event) -> None:
+        await event.wait()
+
+    async def stop_renewing(self) -> None:
+        """There is no lease."""
+
+    async def deregister(self) -> None:
+        """There is no registration."""

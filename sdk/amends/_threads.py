@@ -1,0 +1,43 @@
+"""A thread pool that still works while the interpreter shuts down."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class ThreadPool(ThreadPoolExecutor):
+    """Python closes every pool when the main thread ends, before an embedded coordinator can finish its calls.
+
+    From then on, this pool runs each function in a new thread.
+    """
+
+    _closed = False
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        try:
+            return super().submit(fn, *args, **kwargs)
+        except RuntimeError as error:
+            # "can't start new thread" leaves the function queued, so running it here would run it twice.
+            if self._closed or "shutdown" not in str(error):
+                raise
+        future: Future[T] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(fn(*args, **kwargs))
+                except BaseException as error:  # noqa: BLE001 - the future's owner gets it
+                    future.set_exception(error)
+
+        threading.Thread(target=run, name="amends-at-exit", daemon=True).start()
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        self._closed = True
+        super().shutdown(wait, cancel_futures=cancel_futures)
