@@ -63,6 +63,7 @@ nav:
       - guides/testing.md
   - Write services:
       - guides/function-steps.md
+      - guides/http.md
       - guides/participants.md
       - guides/remote-participants.md
       - guides/static-participants.md

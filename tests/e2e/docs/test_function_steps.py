@@ -25,6 +25,8 @@ async def main():
     async with SagaClient("localhost:7070") as client:
         print((await client.run(tour, Tour(BookHotel("Oslo"), "Rome"))).output)
         print((await client.run(tour, Tour(BookHotel("Bern"), "Atlantis"))).reason)
+        for city in ("Busy", "", "Proxied"):
+            print((await client.run(tour, Tour(BookHotel(city), "Atlantis"))).reason)
         print(type(await client.run(once, BookHotel("Riga"))).__name__)
 
 asyncio.run(main())
@@ -32,23 +34,35 @@ asyncio.run(main())
 
 
 class HotelApi(BaseHTTPRequestHandler):
-    """Applies each new key, then fails that first response."""
+    """Applies each new key, then fails that first response. A proxy limits and misroutes some requests."""
 
     def do_POST(self):
         city = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["city"]
         key = self.headers["Idempotency-Key"]
-        if city == "Atlantis":
-            self.reply(422)
-        elif key in self.server.keys:
+        if city == "Busy" and self.is_first(key):
+            self.reply(429)
+        elif city in ("Atlantis", "Busy", ""):
+            self.reply(422 if city else 400)
+        elif not self.is_first(key):
             self.reply(200, id=city)
         else:
-            self.server.keys.add(key)
             self.server.bookings.append(city)
             self.reply(500)
 
     def do_DELETE(self):
-        self.server.bookings.remove(self.path.rpartition("/")[2])
-        self.reply(200)
+        city = self.path.rpartition("/")[2]
+        if city == "Proxied" and self.is_first(self.path):
+            self.reply(404)
+        elif city in self.server.bookings:
+            self.server.bookings.remove(city)
+            self.reply(500 if city == "Proxied" else 200)
+        else:
+            self.reply(404, error="no_such_booking")
+
+    def is_first(self, key):
+        is_new = key not in self.server.keys
+        self.server.keys.add(key)
+        return is_new
 
     def reply(self, status, **body):
         self.send_response(status)
@@ -72,8 +86,14 @@ def bookings(terminal):
 def test_http_step_books_once_and_cancels_known_and_unknown_bookings(terminal, bookings):
     terminal.follow(GUIDE)
     terminal.write("client.py", CLIENT)
-    assert terminal.run("python client.py").splitlines() == ["Booking(booking_id='Rome')", "SOLD_OUT", "Compensated"]
+    reasons = ["SOLD_OUT", "SOLD_OUT", "BAD_REQUEST", "SOLD_OUT"]
+    assert terminal.run("python client.py").splitlines() == ["Booking(booking_id='Rome')", *reasons, "Compensated"]
     assert bookings == ["Oslo", "Rome"]
+
+
+def test_http_guide(terminal):
+    terminal.copy(DOCS / "guides" / "http.md")
+    terminal.follow(DOCS / "guides" / "http.md")
 
 
 @pytest.mark.grpcurl

@@ -1,0 +1,1 @@
+"""`amends.http` against loopback servers, and in whole sagas."""
