@@ -34,9 +34,11 @@ transfer = Saga("transfer", input=Transfer, output=Transferred, timeout=timedelt
 wanted = transfer.input
 
 debit = transfer.step(
-    "debit", Debit(account_id=wanted.from_account, amount=wanted.amount), participant=wanted.from_bank
+    "debit",
+    Debit(account_id=wanted.from_account, amount=wanted.amount),
+    participant=wanted.from_bank,
+    compensation=lambda done: ReturnDebit(debit_id=done.debit_id),
 )
-debit.compensated_by(ReturnDebit(debit_id=debit.response.debit_id))
 
 credit = transfer.pivot(
     "credit", Credit(account_id=wanted.to_account, amount=wanted.amount), participant=wanted.to_bank

@@ -47,16 +47,20 @@ wanted = order.input
 create_order = order.step(
     "create_order",
     CreateOrder(customer_id=wanted.customer_id, sku=wanted.sku, quantity=wanted.quantity, total=wanted.total),
+    compensation=lambda done: CancelOrder(order_id=done.order_id),
 )
-create_order.compensated_by(CancelOrder(order_id=create_order.response.order_id))
 
-reserve = order.step("reserve", Reserve(sku=wanted.sku, quantity=wanted.quantity))
-reserve.compensated_by(Release(reservation_id=reserve.response.reservation_id))
+reserve = order.step(
+    "reserve",
+    Reserve(sku=wanted.sku, quantity=wanted.quantity),
+    compensation=lambda done: Release(reservation_id=done.reservation_id),
+)
 
 authorize = order.step(
-    "authorize", Authorize(customer_id=wanted.customer_id, amount=wanted.total, statement_text="SHOP")
+    "authorize",
+    Authorize(customer_id=wanted.customer_id, amount=wanted.total, statement_text="SHOP"),
+    compensation=lambda done: Void(authorization_id=done.authorization_id, reason="order failed"),
 )
-authorize.compensated_by(Void(authorization_id=authorize.response.authorization_id, reason="order failed"))
 
 ship = order.pivot(
     "ship",

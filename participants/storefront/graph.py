@@ -23,8 +23,8 @@ class Order(TypedDict):
 
 async def stock(state: Order) -> dict[str, int]:
     saga, item = current_saga(), Item(state["sku"], state["quantity"])
-    await saga.call("reserve", reserve, item)
-    return {"cents": (await saga.call("price", price, item, read_only=True)).cents}
+    await saga.call("reserve", reserve(item))
+    return {"cents": (await saga.call("price", price(item), read_only=True)).cents}
 
 
 async def approval(state: Order) -> None:
@@ -33,11 +33,11 @@ async def approval(state: Order) -> None:
 
 
 async def payment(state: Order) -> None:
-    await current_saga().call("charge", charge, Money(state["cents"]))
+    await current_saga().call("charge", charge(Money(state["cents"])))
 
 
 async def dispatch(state: Order) -> dict[str, int]:
-    return {"parcel": (await current_saga().call("ship", ship, Address(state["city"]))).number}
+    return {"parcel": (await current_saga().call("ship", ship(Address(state["city"])))).number}
 
 
 async def advance(
@@ -56,7 +56,7 @@ async def advance(
         RunnableConfig(configurable={"thread_id": order_id}),
         saga_id=order_id,
         idle_timeout=idle_timeout,
-        timeout=timedelta(days=30),
+        saga_timeout=timedelta(days=30),
         required_steps=["charge", "ship"],
         then=lambda state: [notify(Receipt(state["parcel"]))],
     )

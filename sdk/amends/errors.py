@@ -205,6 +205,20 @@ class WaitTimeoutError(AmendsError, TimeoutError):
     """The wait timed out, and the saga keeps running. Wait again with `client.handle(saga, saga_id).wait()`."""
 
 
+class NoStepResponseError(AmendsError):
+    """A step has no response, and the saga has not rolled back. Use `wait` for the saga's outcome.
+
+    Attributes:
+        step: The step's name.
+        state: The step's state in lower case, such as "skipped", or "failed" for a best-effort step. It is "" if the
+            saga committed without the step, or if retention has removed the steps.
+    """
+
+    def __init__(self, saga_id: str, step: str, state: str, why: str) -> None:
+        super().__init__(f"step {step!r} of saga {saga_id!r} has no response: {why}")
+        self.step, self.state = step, state
+
+
 class StepRejected(AmendsError):
     """A step of a client-driven saga was rejected and had no effect. Catch this to continue with other steps.
 

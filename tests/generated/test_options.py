@@ -46,6 +46,7 @@ EXEMPT = {
             "SagaClient.list",
             "SagaClient.watch",
             "SagaHandle.get",
+            "SagaHandle.step_response",
         ),
     ),
     "it is `collect` with the identity function": ("ForEach.responses",),

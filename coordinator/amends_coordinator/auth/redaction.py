@@ -49,6 +49,11 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
     return message.SerializePartialToString(deterministic=True)
 
 
+def may_be_masked(type_name: str, schema: Schema) -> bool:
+    """Whether a message of this type can hold a marked field."""
+    return any(map(_may_be_marked, reachable_types(schema.message(type_name))))
+
+
 def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the class is built at run time
     """Mask a message in place."""
     if depth > MAX_DEPTH:

@@ -22,7 +22,7 @@ from amends_coordinator.engine.watch import WatchHub
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from amends_coordinator.core.model.ids import NodeId, SagaId
+    from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports import ledger as ledgers
@@ -155,8 +155,10 @@ class Engine:
     async def start(self, request: StartRequest) -> ledgers.Started:
         return await self._starts.start(request)
 
-    async def wait(self, saga_id: SagaId, *, timeout_s: float) -> ledgers.StoredSaga | None:
-        return await self._watch_hub.wait(saga_id, timeout_s=timeout_s)
+    async def wait(
+        self, saga_id: SagaId, *, timeout_s: float, step: StepName | None = None
+    ) -> ledgers.StoredSaga | None:
+        return await self._watch_hub.wait(saga_id, timeout_s=timeout_s, step=step)
 
     def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[ledgers.StoredSaga]:
         return self._watch_hub.watch(saga_id, known_version=known_version)

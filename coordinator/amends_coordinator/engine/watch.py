@@ -14,7 +14,7 @@ from bisect import bisect_right
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.engine import StoppingError, TooManyWatchersError, UnknownSagaError
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, StoredSaga
@@ -50,7 +50,7 @@ class Subscription:
         self.takes_outlines = takes_outlines
         self.reloads = False
         self.is_sending = False
-        self._wakes = wakes
+        self.wakes = wakes
         self._error: Exception | None = None
         self._changed = asyncio.Event()
 
@@ -58,7 +58,7 @@ class Subscription:
         """Keep `stored` if it is newer. Versions may arrive in any order."""
         if stored.version > self.version and (self.takes_outlines or not stored.omitted_bytes):
             self.latest, self.version = stored, stored.version
-            if self._wakes(stored.saga):
+            if self.wakes(stored.saga):
                 self._changed.set()
             elif self.reloads and stored.saga.payload_bytes > LARGE_BYTES:
                 self.latest = None  # a saga that leaves memory must not stay there for its waiters
@@ -75,7 +75,7 @@ class Subscription:
     async def newer_than(self, version: int) -> StoredSaga:
         """Wait for a higher version that satisfies `wakes`, or raise the error passed to `fail`."""
         while self._error is None:
-            if self.latest is not None and self.version > version and self._wakes(self.latest.saga):
+            if self.latest is not None and self.version > version and self.wakes(self.latest.saga):
                 return self.latest
             self._changed.clear()
             await self._changed.wait()
@@ -110,10 +110,14 @@ class WatchHub:
         self._cursor = SagaId("")
         self._stopping = False
 
-    async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
+    async def wait(self, saga_id: SagaId, *, timeout_s: float, step: StepName | None = None) -> StoredSaga | None:
         """See `SagaRunner.wait`."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        with self.subscribe(saga_id, lambda saga: saga.state in WAIT_STATES, takes_outlines=True) as subscription:
+
+        def ends_wait(saga: Saga) -> bool:
+            return saga.state in WAIT_STATES or (step is not None and saga.result_of(step) is not None)
+
+        with self.subscribe(saga_id, ends_wait, takes_outlines=True) as subscription:
             subscription.reloads = True
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
             if await self._snapshot(saga_id, subscription, may_lag=True) is not None and not self._stopping:
@@ -215,7 +219,7 @@ class WatchHub:
         stored = self._supervisor.current(saga_id)
         if stored is not None and self._context.ledger.shared:
             is_final = _is_finished(stored.saga) and not stored.saga.attention_required
-            stored = stored if is_final or (may_lag and stored.saga.state not in WAIT_STATES) else None
+            stored = stored if is_final or (may_lag and not subscription.wakes(stored.saga)) else None
         stored = stored or await self._context.ledger.load_outline(saga_id)
         if stored is not None:
             subscription.offer(stored)

@@ -137,10 +137,11 @@ class SagaRunner(Protocol):
         """
         ...
 
-    async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
+    async def wait(self, saga_id: SagaId, *, timeout_s: float, step: StepName | None = None) -> StoredSaga | None:
         """Return the saga once it has ended, is `COMPENSATION_FAILED`, or the timeout passes. None if unknown.
 
-        As with `watch`, the result may be an outline (see `Ledger.load_outline`).
+        The wait also ends once `Saga.result_of` has one for `step`. As with `watch`, the result may be an outline
+        (see `Ledger.load_outline`).
         """
         ...
 

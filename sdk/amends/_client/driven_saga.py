@@ -137,7 +137,8 @@ class DrivenSaga(SagaReferences, ABC):
             StepNameInUseError: The name was used with another request.
             TooManyStepsError: The saga is at its step limit.
         """
-        session, given = self._running(), cast("Compensation[Res] | None", either(compensation=compensation, undo=undo))
+        session = self._running()
+        given: Any = either(compensation=compensation, undo=undo)
         execute = self._requests.execute(name, method, request, given, lookup, options)
         with (
             session.transport.notices.waiting_for(self.saga_id),

@@ -7,8 +7,10 @@ import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast, overload
 
+import grpc
 from google.protobuf import any_pb2
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.wrappers_pb2 import BytesValue
@@ -23,13 +25,20 @@ from amends._formats import enum_word
 from amends._payload_marks import attach, table_in_any
 from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends.v1 import saga_pb2
-from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest, WaitSagaRequest, WatchSagaRequest
+from amends.v1.saga_service_pb2 import (
+    AbortSagaRequest,
+    SignalSagaRequest,
+    WaitSagaRequest,
+    WaitSagaResponse,
+    WatchSagaRequest,
+)
 
 if TYPE_CHECKING:
     from amends._definition.saga import Saga
 
 Out = TypeVar("Out")
 Signal = TypeVar("Signal")
+Res = TypeVar("Res")
 
 LONG_POLL_S = 50.0
 """Below 60 s, which is the coordinator's maximum and the default idle timeout of nginx."""
@@ -92,6 +101,43 @@ class SagaHandle(Generic[Out]):
             raise rollback_error(end)
         return end.output
 
+    @overload
+    async def step_response(self, step: Step[Any, Res], *, timeout: timedelta | None = None) -> Res: ...
+    @overload
+    async def step_response(self, step: str, response: type[Res], *, timeout: timedelta | None = None) -> Res: ...
+    @overload
+    async def step_response(self, step: str, *, timeout: timedelta | None = None) -> Any: ...
+    async def step_response(
+        self, step: Step[Any, Any] | str, response: type | None = None, *, timeout: timedelta | None = None
+    ) -> Any:
+        """Wait for one step's response while the saga goes on. A later failure can still undo the step.
+
+        Args:
+            step: The step, or its name. An item of a `for_each` step is "{name}.{N}".
+            response: The response's class. Required if the handle knows its saga only by name.
+            timeout: As for `wait`.
+
+        Raises:
+            SagaCompensated: The saga was rolled back, whether or not the step had succeeded.
+            SagaCompensationFailed: The same, and the rollback needs an operator.
+            NoStepResponseError: The step was skipped, or the saga continued without its response.
+            WaitTimeoutError: The timeout expired. The saga keeps running.
+            InvalidRequestError: The saga has no such step.
+            PermissionDeniedError: The response can hold sensitive fields, and the caller may not call its service.
+        """
+        name = step.name if isinstance(step, Step) else step
+        if not name:
+            raise errors.DefinitionError("step_response needs a step or its name")
+        declared: type[object] = response or self._response_class(step)
+        deadline_s, transport = deadline_after(timeout), self._connection()
+        with transport.notices.waiting_for(self.saga_id):
+            found = await _wait(
+                transport, build_request(WaitSagaRequest, saga_id=self.saga_id, step=name), deadline_s, timeout
+            )
+        if found.saga.state in OUTCOMES and found.saga.state != saga_pb2.Saga.STATE_COMMITTED:
+            raise rollback_error(rollback_of(found.saga))
+        return _response_of(found, declared)
+
     async def get(self) -> saga_pb2.Saga:
         """Fetch the current state of the saga. See `SagaClient.get`."""
         return await self._connection().get(self.saga_id)
@@ -117,6 +163,15 @@ class SagaHandle(Generic[Out]):
             return commit_of(saga, cast("Out", self._output(saga)))
         return rollback_of(saga)
 
+    def _response_class(self, step: Step[Any, Any] | str) -> type:
+        if not isinstance(step, Step):
+            steps = {} if isinstance(self._saga, SagaName) else {each.name: each for each in self._saga.steps}
+            if (known := steps.get(str(step).partition(".")[0])) is None:
+                advice = f"its steps are {', '.join(steps)}" if steps else "pass the class of its response"
+                raise errors.DefinitionError(f"the handle of saga {self._saga.name!r} has no step {step!r}; {advice}")
+            step = known
+        return step.options.signal_class or step.action.call.method.response
+
     def _output(self, saga: saga_pb2.Saga) -> object:
         declared: type[object] | None = self._saga.output_class
         if declared is None:
@@ -140,6 +195,18 @@ def unpack(payload: any_pb2.Any, declared: type[Out], subject: str, *, advice: s
     except (DecodeError, errors.UnreadablePayloadError) as error:
         problem = f"cannot be parsed: {error}"
     raise errors.UnreadableAnswerError(f"{subject} should be a {message.DESCRIPTOR.full_name}, but {problem}")
+
+
+def _response_of(found: WaitSagaResponse, declared: type[Res]) -> Res:
+    saga, action = found.saga, found.step
+    has_happened = action.state == saga_pb2.Intent.STATE_SUCCEEDED or action.resolution == saga_pb2.RESOLUTION_HAPPENED
+    if has_happened and (action.HasField("response") or declared is NoneType):
+        return unpack(action.response, declared, f"the response of step {action.step!r}")
+    state = enum_word(saga_pb2.Intent.State.DESCRIPTOR, action.state).lower() if action.state else ""
+    why = f"its state is {state}" if state else "the saga committed without it"
+    raise errors.NoStepResponseError(
+        saga.saga_id, action.step, state, "retention has removed it" if saga.purged else why
+    )
 
 
 def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:
@@ -208,15 +275,21 @@ async def wait_for_outcome(
     transport: Transport, saga_id: str, deadline_s: float = math.inf, timeout: timedelta | None = None
 ) -> saga_pb2.Saga:
     """Long-poll at least once, until the saga has an outcome. `timeout` is used only in the error message."""
+    return (await _wait(transport, WaitSagaRequest(saga_id=saga_id), deadline_s, timeout)).saga
+
+
+async def _wait(
+    transport: Transport, request: WaitSagaRequest, deadline_s: float, timeout: timedelta | None
+) -> WaitSagaResponse:
+    saga_id = request.saga_id
     now, doing, outage = asyncio.get_running_loop().time, f"waiting for saga {saga_id!r}", None
     while True:
         sent_s = now()
         wait_s = max(0.001, min(deadline_s - sent_s, PROBE_WAIT_S if outage else LONG_POLL_S))
-        request = WaitSagaRequest(saga_id=saga_id)
         request.wait_timeout.FromTimedelta(timedelta(seconds=wait_s))
         try:
             call = transport.call_once(transport.sagas.WaitSaga, request, doing=doing, timeout_s=wait_s + POLL_MARGIN_S)
-            saga, outage = (await call).saga, None
+            response, outage = await call, None
         except errors.CoordinatorUnavailableError as error:
             outage = outage or Outage(transport.notices, transport.spare_count)
             if await outage.back_off(error, deadline_s=deadline_s):
@@ -224,8 +297,14 @@ async def wait_for_outcome(
             raise errors.WaitTimeoutError(
                 f"the state of saga {saga_id!r} is unknown after {timeout}: {error}"
             ) from error
-        if saga.state in OUTCOMES:
-            return saga
+        if request.step != response.step.step:
+            raise errors.NotYetError(
+                "this coordinator cannot wait for one step; upgrade it",
+                reason="NOT_YET",
+                status_code=grpc.StatusCode.UNIMPLEMENTED,
+            )
+        if response.saga.state in OUTCOMES or response.step.state:
+            return response
         await asyncio.sleep(max(0.0, min(sent_s + PROBE_WAIT_S, deadline_s) - now()))  # never poll in a tight loop
         if now() >= deadline_s:
             raise errors.WaitTimeoutError(

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Itera
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import wraps
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 from uuid import UUID
 
 from amends._channel import AnyCredentials
@@ -17,6 +17,7 @@ from amends._client.loop_thread import CHANNELS, Runner, process_loop
 from amends._client.sync_sagas import Driven, SyncAttachedSaga, SyncOpenSaga
 from amends._client.transport import Transport
 from amends._definition.saga import Saga
+from amends._definition.steps import Step
 from amends._poller import hide_spurious_wakeups
 from amends.errors import ClientClosedError
 from amends.results import Committed, Compensated, CompensationFailed
@@ -196,6 +197,16 @@ class SyncSagaHandle(Generic[Out]):
     def result(self, timeout: timedelta | None = None) -> Out:
         """See `SagaHandle.result`."""
         return process_loop().run(lambda: self._async.result(timeout))
+
+    @overload
+    def step_response(self, step: Step[Any, T], *, timeout: timedelta | None = None) -> T: ...
+    @overload
+    def step_response(self, step: str, response: type[T], *, timeout: timedelta | None = None) -> T: ...
+    @overload
+    def step_response(self, step: str, *, timeout: timedelta | None = None) -> Any: ...
+    def step_response(self, step: Any, response: Any = None, *, timeout: timedelta | None = None) -> Any:
+        """See `SagaHandle.step_response`."""
+        return process_loop().run(lambda: self._async.step_response(step, response, timeout=timeout))
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
         """See `SagaHandle.end`."""

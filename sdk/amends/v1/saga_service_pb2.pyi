@@ -592,8 +592,14 @@ class WaitSagaRequest(_message.Message):
 
     SAGA_ID_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
+    step: _builtins.str
+    """Also end the wait once this step's action has a result while the saga is running. An item of a fan-out is
+    "{step}.{N}". If the response type can hold `debug_redact` fields, an initiator needs the grant to call the step's
+    service. Optional.
+    """
     @_builtins.property
     def wait_timeout(self) -> _duration_pb2.Duration:
         """The maximum time to wait. Default and limit: 60 s."""
@@ -603,10 +609,11 @@ class WaitSagaRequest(_message.Message):
         *,
         saga_id: _builtins.str = ...,
         wait_timeout: _duration_pb2.Duration | None = ...,
+        step: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga_id", b"saga_id", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga_id", b"saga_id", "step", b"step", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -619,20 +626,28 @@ class WaitSagaResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SAGA_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def saga(self) -> _saga_pb2.Saga:
         """The saga with its dead letters but without intents. Check its state to see whether it has ended.
         `STATE_COMPENSATION_FAILED` also ends the wait.
         """
 
+    @_builtins.property
+    def step(self) -> _saga_pb2.Intent:
+        """With `step`: its name, state and response. The state is unset until the action has a result, and in a rollback,
+        which may undo the step.
+        """
+
     def __init__(
         self,
         *,
         saga: _saga_pb2.Saga | None = ...,
+        step: _saga_pb2.Intent | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -180,7 +180,7 @@ class SagaServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def WaitSaga(self, request, context):
-        """Returns the saga when it ends or `wait_timeout` expires. Safe to retry.
+        """Returns the saga when it ends, `step` has a result, or `wait_timeout` expires. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

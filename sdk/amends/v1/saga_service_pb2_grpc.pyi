@@ -38,7 +38,7 @@ class SagaServiceStub:
     so a page may be short or empty even if more follow. Sagas started during pagination do not affect later pages.
     """
     WaitSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.WaitSagaRequest, _saga_service_pb2.WaitSagaResponse]
-    """Returns the saga when it ends or `wait_timeout` expires. Safe to retry."""
+    """Returns the saga when it ends, `step` has a result, or `wait_timeout` expires. Safe to retry."""
     WatchSaga: _aio.UnaryStreamMultiCallable[_saga_service_pb2.WatchSagaRequest, _saga_service_pb2.WatchSagaResponse]
     """Streams a saga's current state and every change until it has ended and has no pending work. Rapid changes may be
     coalesced. To resume a broken stream without gaps or duplicates, send `known_write_count`.
@@ -151,7 +151,7 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.WaitSagaRequest,
         context: _aio.ServicerContext[_saga_service_pb2.WaitSagaRequest, _abc.Awaitable[_saga_service_pb2.WaitSagaResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.WaitSagaResponse]:
-        """Returns the saga when it ends or `wait_timeout` expires. Safe to retry."""
+        """Returns the saga when it ends, `step` has a result, or `wait_timeout` expires. Safe to retry."""
 
     @_abc_1.abstractmethod
     def WatchSaga(

@@ -73,7 +73,7 @@ class FakeRunner:
         )
         return await self._ledger.start(new)
 
-    async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
+    async def wait(self, saga_id: SagaId, *, timeout_s: float, step=None) -> StoredSaga | None:
         self.waiting += 1
         try:
             async with asyncio.timeout(timeout_s), self._moved:

@@ -11,6 +11,7 @@ import pytest
 from amends import Compensated, CoordinatorError, PermissionDeniedError
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from amends_coordinator.auth.principals import create_token
 from tests.support.processes import free_port, spawn_async
 from tests.support.security import CARD, INPUT, LITERAL, RECEIPT, SERVICE, Store, as_environment, store
 from tests.support.telemetry.receiver import receiver
@@ -71,6 +72,21 @@ async def test_client_driven_saga_returns_whole_responses_only_to_its_driver(sec
     responses = await inspect(secured, "viewer", "c1", "client:store")
     assert not canaries(*responses)
     assert b"owner-1" in responses[0].SerializeToString()
+
+
+async def test_step_response_is_whole_or_refused(site):
+    site.tokens["by-name"] = create_token(site.auth_file, name="by-name", roles=["initiator"], definitions=["store"])
+    async with site.coordinator(), site.participant():
+        async with site.client("shop") as client:
+            await client.run(store, INPUT, saga_id="s1")
+        for token in ("shop", "operator", "viewer", "by-name", "other-initiator"):
+            async with site.client(token) as client:
+                response = client.handle(store, "s1").step_response("second")
+                if token in ("shop", "operator"):
+                    assert (await response).receipt == RECEIPT
+                else:
+                    with pytest.raises(PermissionDeniedError):
+                        await response
 
 
 async def test_commit_returns_the_whole_pivot_response(secured):

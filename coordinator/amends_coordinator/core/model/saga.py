@@ -65,6 +65,11 @@ def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> Id
     return IdempotencyKey(f"{saga_id}/{step}/{direction.lower()}")
 
 
+_RESULT_STATES = frozenset(
+    {IntentState.SUCCEEDED, IntentState.SKIPPED, IntentState.FAILED, IntentState.REJECTED, IntentState.RESOLVED}
+)
+
+
 class Failure(Struct, frozen=True, kw_only=True):
     """The first cause of a rollback. `step` is None if no single step caused it."""
 
@@ -345,6 +350,15 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
             if intent.step == step and intent.direction is direction:
                 return intent
         return None
+
+    def result_of(self, step: StepName) -> Intent | None:
+        """Return a step's action once the saga has gone past it. In a rollback, no step has a result."""
+        action = self.intent(step, Direction.ACTION)
+        if action is None or self.failure is not None:
+            return None
+        if action.state in (IntentState.REJECTED, IntentState.RESOLVED) and self.client is None:
+            return action if action.resolution is Resolution.HAPPENED else None  # otherwise a rollback is due
+        return action if action.state in _RESULT_STATES else None
 
     @property
     def pending(self) -> Iterable[Intent]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import aclosing
 from typing import TYPE_CHECKING
 
@@ -9,10 +10,15 @@ from cachetools import LRUCache
 
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
-from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.states import RUNNING
+from amends_coordinator.auth.errors import PermissionDeniedError
+from amends_coordinator.auth.principals import Role
+from amends_coordinator.auth.redaction import may_be_masked
+from amends_coordinator.core.model.ids import StepName, declared_name
+from amends_coordinator.core.model.plan import ForEachPlan
+from amends_coordinator.core.model.states import ACTION, RUNNING
+from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
-from amends_coordinator.grpc_api.mapping import shown_payload, write_with_dead_letters
+from amends_coordinator.grpc_api.mapping import lean_intent_message, shown_payload, write_with_dead_letters
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, MessageBudget
 from amends_coordinator.grpc_api.read_queue import ReadQueue, version_key
 from amends_coordinator.grpc_api.response_size import (
@@ -32,6 +38,7 @@ if TYPE_CHECKING:
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.message import Message
 
+    from amends.v1.saga_pb2 import Intent as IntentMessage
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.grpc_api.handlers import Context
@@ -46,6 +53,7 @@ OUTLINE_BYTES = CAPACITY_BYTES
 """A client that allows it gets only the outline of a larger saga."""
 
 MAX_FURTHER_NAMES = 1_000
+_STEP = re.compile(r"[a-z][a-z0-9_]{0,63}(\.(0|[1-9][0-9]{0,2}))?")
 
 
 class SagaReader:
@@ -113,15 +121,46 @@ class SagaReader:
         saga_id = checks.saga_id("saga_id", request.saga_id)
         timeout = request.wait_timeout if request.HasField("wait_timeout") else None
         timeout_s = checks.wait_seconds("wait_timeout", timeout)
+        step = StepName(checks.text("step", request.step, _STEP, example="book")) if request.step else None
         checks.raise_if_any()
-        stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s))
-        queued = self._queue.turn(stored, summary_bytes(stored.saga))
+        if step is not None:
+            await self._check_awaited_step(saga_id, step)
+        stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
+        queued = self._queue.turn(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
         del stored
         turn, stored = await queued
         definition, response = await self._definitions.of(stored), pb.WaitSagaResponse()
+        if step is not None:
+            await self._write_result(response.step, stored, definition, step)
         turn.start_sending()
         write_with_dead_letters(response.saga, stored, definition)
         return response
+
+    async def _check_awaited_step(self, saga_id: SagaId, step: StepName) -> None:
+        """Refuse a wait that could never return a response. A client-driven saga may add any step later."""
+        stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=0))
+        plan, checks = stored.saga.plan, Checks()
+        if stored.saga.client is None and stored.purged is None:
+            names = [each.name for each in plan.steps]
+            declared = plan.by_name[declared_name(step)] if declared_name(step) in names else None
+            if declared is None:
+                checks.fault("step", f"the saga has no forward step {quote(step)}; it has {', '.join(names[:20])}")
+            elif isinstance(declared.form, ForEachPlan) != ("." in step):
+                checks.fault("step", f"only an item of a fan-out has a response, and is named {declared.name}.N")
+        checks.raise_if_any()
+
+    async def _write_result(
+        self, message: IntentMessage, stored: StoredSaga, definition: CompiledDefinition, step: StepName
+    ) -> None:
+        message.step, action = step, stored.saga.result_of(step)
+        if action is not None and action.key in stored.omitted_intents:
+            whole = await self._ledger.load_steps(stored.saga.id, [step])
+            action = whole.saga.intent(step, ACTION) if whole else None
+        if action is None:
+            return
+        if action.response is not None and stored.saga.client is None:
+            _require_whole_response(stored.saga.plan.by_name[step].action.method, definition, step)
+        message.CopyFrom(lean_intent_message(stored, action, definition, self._ledger_name))
 
     async def WatchSaga(self, request: pb.WatchSagaRequest, context: Context) -> AsyncGenerator[bytes]:
         checks = Checks()
@@ -198,6 +237,26 @@ class SagaReader:
 
     def _limit_bytes(self, context: Context) -> int:
         return client_limit_bytes(context, self._unstated_limit_bytes)
+
+
+def _require_whole_response(method: str, definition: CompiledDefinition, step: StepName) -> None:
+    """A masked response would reach a program as a wrong value, so a caller that may not see it gets an error."""
+    caller, schema = current_caller.get(), definition.schema_of(step)
+    if caller.principal is None or not caller.masked or Role.OPERATOR in caller.principal.roles:
+        return
+    may_call = bool(method) and caller.principal.is_granted("calls", method.partition("/")[0])
+    if not (may_call and caller.receives_results_of(definition.name)) and may_be_masked(
+        definition.response_type(step, ACTION), schema
+    ):
+        raise PermissionDeniedError(
+            f"the response of step {step} can hold redacted fields; {caller.principal.name} must be an operator, or "
+            "an initiator that may call the step's service"
+        )
+
+
+def _step_bytes(stored: StoredSaga, step: StepName | None) -> int:
+    action = None if step is None else stored.saga.result_of(step)
+    return 0 if action is None else stored.omitted_intents.get(action.key, len(action.response or b""))
 
 
 def _saga_id(text: str) -> SagaId:
