@@ -30,8 +30,8 @@ from amends.errors import (
     WaitTimeoutError,
 )
 from amends.langgraph._invocation import THREAD_LABEL, Invocation
+from amends.langgraph._reasons import UNKNOWN, dropped_error
 from amends.langgraph._saga import CONFIG_KEY, CURRENT, GraphSaga, find_saga
-from amends.langgraph._tasks import UNKNOWN, dropped_error
 from amends.langgraph._thread import GraphRunError, checkpoint_of
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent

@@ -14,7 +14,8 @@ from amends._client.claims import steps_with_effects
 from amends._client.loop_thread import Runner
 from amends._client.sync_sagas import SyncAttachedSaga
 from amends.errors import SagaNotRunningError, StepRejected
-from amends.langgraph._tasks import Tasks, dropped_error
+from amends.langgraph._reasons import dropped_error
+from amends.langgraph._tasks import Tasks
 from amends.langgraph._thread import GraphRunError, Thread
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent
 

@@ -7,11 +7,10 @@ import math
 from collections.abc import Collection
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import count, pairwise
+from itertools import pairwise
 from traceback import walk_tb
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID, uuid4
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -22,13 +21,31 @@ from langgraph.constants import END
 from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
 from langgraph.types import Command, Send, interrupt
 
+from amends.langgraph._attempts import Attempt, Position, ToolCall, are_parallel
 from amends.langgraph._internals import TASK_KEY, Unanswered, is_by_id, is_call, slot_of, triggers
 from amends.langgraph._questions import MAX_UNUSED_ANSWERS, Questions
+from amends.langgraph._reasons import (
+    CHANGED_INPUT,
+    CHANGING,
+    CUT_OFF,
+    DETACHED,
+    JOINS,
+    NOT_AWAITED,
+    REPEATED,
+    REUSED,
+    SEPARATE,
+    SHARED,
+    UNANSWERED,
+    UNDELIVERED,
+    UNKNOWN,
+    UNREAD,
+    dropped_error,
+)
 from amends.langgraph._records import Record, Records, node_of
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+    from collections.abc import AsyncIterator, Callable, Generator
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
@@ -36,38 +53,8 @@ if TYPE_CHECKING:
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
 PLAIN_NOTE, READ_NOTE = "amends_plain_answer", "amends_read"
 INPUT_NOTE, USED_NOTE = "amends_subgraph_input", "amends_used_input"
-UNANSWERED = "the graph continued past an unanswered interrupt in {}; let GraphInterrupt propagate"
-CUT_OFF = "the graph continued after a handoff, an error or a timeout had cut off {}; join a parallel branch first"
-UNREAD = "{} left the stream of a subgraph, which may have had more nodes; read the stream to its end"
-CHANGING = (
-    "{} asks another question at each restart, so no answer reaches it; "
-    "compute a time, a price or a model's output in an earlier node or a @task, and ask in a fixed order"
-)
-NOT_AWAITED = "{} was never awaited in {}; await it, and call a sync tool from an async node with `await tool.ainvoke`"
-SHARED = (
-    "parallel calls of {} share the checkpoints of a subgraph with checkpointer=True; "
-    "compile the subgraph without that option, or call it from one task at a time"
-)
-REUSED = "{} gave its subgraph a plain answer, which LangGraph would reuse for the next question; answer by id"
-SEPARATE = (
-    "{} invoked a graph with its own thread_id or without the node's config, where run_graph cannot see an interrupt; "
-    "pass the node's config, and compile the graph with checkpointer=True if it must keep its state"
-)
-DETACHED = "{} ran without its node's config, or after its node had ended; pass the node's config, and await the call"
-UNDELIVERED = "{} restarted and did not ask again, so it would ignore its answer; ask on each run, or resume with None"
-CHANGED_INPUT = (
-    "{} restarted and passed other input to a subgraph or @task, which keeps the answers and steps of its first input; "
-    "compute the input in an earlier node, call in a fixed order, and pass only values that the checkpointer can store"
-)
-REPEATED = (
-    "the graph has already called step {!r}, which would not run again; "
-    "number the name if each call must act, or keep the first result in the state"
-)
-UNKNOWN = "the graph has skipped a goto or a Send, because it has no node {}"
-JOINS = "{}. If the subgraph has not changed, replace its joins that may never fire with plain edges and defer=True"
 MANAGED_KEYS = ("remaining_steps", "is_last_step")
 """LangGraph computes these state keys again in each run."""
-LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 
 ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
 """Set when `interrupt()` raises. Later code of the same function sees it, and parallel code does not."""
@@ -76,95 +63,6 @@ HANDLERS = [ContextVar[Any](f"amends_langgraph_{name}", default=None) for name i
 """LangChain adds these handlers to each run, also to one whose config has replaced the callbacks."""
 for _variable in HANDLERS:
     register_configure_hook(_variable, inheritable=True)
-
-
-class Position(NamedTuple):
-    """Where a task runs in its graph. A subgraph without a checkpointer keeps one checkpoint id for all supersteps."""
-
-    checkpoint_id: str
-    superstep: object
-    task: str
-
-
-class ToolCall(NamedTuple):
-    """A tool call. The digest of its name and arguments stays equal if a restarted model gives it a new id."""
-
-    id: str = ""
-    digest: str = ""
-
-
-def _are_parallel(first: list[Position], second: list[Position]) -> bool:
-    """Whether two paths from the root graph part within one superstep."""
-    partings = ((one, other) for one, other in zip(first, second, strict=False) if one != other)
-    return next((one[:2] == other[:2] for one, other in partings), False)
-
-
-@dataclass(slots=True, eq=False)
-class Attempt:
-    """One run of a task, which is named by its namespace. `Record` describes the attributes that it shares.
-
-    Attributes:
-        place: Names the task, as `task` does, but without the ids that change when a subgraph restarts as a whole.
-        children: The last attempt of each task that ran directly inside this one.
-        unfinished: For each task, this one or one inside it, the reason why the graph must not continue.
-        left: The namespace and the last superstep of each subgraph that a handoff or an error has ended.
-        routes: The nodes that the attempt has named in a `goto` or a `Send`.
-        tools: The tools that are running.
-        subgraphs: The subgraphs that are running.
-        counters: Numbers the equal questions and the equal reads of the attempt.
-        positions: Numbers all questions of the attempt.
-        subgraphs_before: How many subgraphs the task's earlier attempts in this run have invoked.
-        error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
-        frames: The frames that `error` had passed when the attempt ended.
-    """
-
-    task: str
-    superstep: int
-    run_id: UUID
-    parent_run_id: UUID | None
-    parent: Attempt | None
-    arguments: str | None = None
-    place: str = ""
-    steps: set[str] = field(default_factory=set[str])
-    calls: dict[str, str] = field(default_factory=dict[str, str])
-    children: dict[str, Attempt] = field(default_factory=dict[str, Any])
-    resumed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
-    unfinished: dict[str, str] = field(default_factory=dict[str, str])
-    left: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
-    routes: set[str] = field(default_factory=set[str])
-    tools: set[UUID] = field(default_factory=set[UUID])
-    subgraphs: set[UUID | None] = field(default_factory=set[UUID | None])
-    counters: dict[str, Iterator[int]] = field(default_factory=dict[str, Any])
-    positions: Iterator[int] = field(default_factory=count)
-    error: BaseException | None = None
-    subgraphs_before: int = 0
-    frames: int = 0
-    number: int = 0
-
-    @property
-    def graph(self) -> str:
-        """The namespace of the graph that runs the task."""
-        return self.task.rpartition("|")[0]
-
-    @property
-    def is_caught(self) -> bool:
-        """Whether `error` has since been raised in the user's code. LangGraph drops it if nobody awaits the task."""
-        frames = [frame for frame, _ in walk_tb(None if self.error is None else self.error.__traceback__)]
-        later = frames[: max(len(frames) - self.frames, 0)]
-        return any(frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame in later)
-
-    def key(self, digest: str) -> str:
-        """Name the next question or read with this digest. A restarted task gets the same names."""
-        return f"{self.place} {digest} {next(self.counters.setdefault(digest, count()))}"
-
-    def nodes(self, run_id: UUID | None) -> list[Attempt]:
-        """Return the tasks of the subgraph that has this run id."""
-        return [each for each in self.children.values() if each.parent_run_id == run_id and each.arguments is None]
-
-    @property
-    def nesting(self) -> list[Attempt]:
-        """The attempts from the root graph down to this one."""
-        return [*(self.parent.nesting if self.parent else ()), self]
 
 
 class Tasks(GraphCallbackHandler):
@@ -350,7 +248,7 @@ class Tasks(GraphCallbackHandler):
         self._check_not_asked()
         self._use_inputs(attempt)
         other, self._paths[step] = self._paths.get(step, path), path
-        if _are_parallel(path, other):
+        if are_parallel(path, other):
             raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
         # A `@task` shares its caller's checkpoint, and the caller stands for it here.
         places = {each.checkpoint_id: each.task for each in reversed(path)}
@@ -705,7 +603,3 @@ def _routes(result: object) -> set[str]:
         targets = cast("list[object]", goto if is_many else [goto])
         nodes |= {each.node if isinstance(each, Send) else each for each in targets if isinstance(each, Send | str)}
     return nodes
-
-
-def dropped_error(steps: Iterable[str]) -> GraphRunError:
-    return GraphRunError(f"a node gave up on these steps, or ran again without them: {', '.join(sorted(steps))}")

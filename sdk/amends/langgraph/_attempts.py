@@ -1,0 +1,101 @@
+"""One run of a task, and its position in the graph."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import count
+from traceback import walk_tb
+from typing import Any, NamedTuple
+from uuid import UUID
+
+LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
+
+
+class Position(NamedTuple):
+    """Where a task runs in its graph. A subgraph without a checkpointer keeps one checkpoint id for all supersteps."""
+
+    checkpoint_id: str
+    superstep: object
+    task: str
+
+
+class ToolCall(NamedTuple):
+    """A tool call. The digest of its name and arguments stays equal if a restarted model gives it a new id."""
+
+    id: str = ""
+    digest: str = ""
+
+
+def are_parallel(first: list[Position], second: list[Position]) -> bool:
+    """Whether two paths from the root graph part within one superstep."""
+    partings = ((one, other) for one, other in zip(first, second, strict=False) if one != other)
+    return next((one[:2] == other[:2] for one, other in partings), False)
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One run of a task, which is named by its namespace. `Record` describes the attributes that it shares.
+
+    Attributes:
+        place: Names the task, as `task` does, but without the ids that change when a subgraph restarts as a whole.
+        children: The last attempt of each task that ran directly inside this one.
+        unfinished: For each task, this one or one inside it, the reason why the graph must not continue.
+        left: The namespace and the last superstep of each subgraph that a handoff or an error has ended.
+        routes: The nodes that the attempt has named in a `goto` or a `Send`.
+        tools: The tools that are running.
+        subgraphs: The subgraphs that are running.
+        counters: Numbers the equal questions and the equal reads of the attempt.
+        positions: Numbers all questions of the attempt.
+        subgraphs_before: How many subgraphs the task's earlier attempts in this run have invoked.
+        error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
+        frames: The frames that `error` had passed when the attempt ended.
+    """
+
+    task: str
+    superstep: int
+    run_id: UUID
+    parent_run_id: UUID | None
+    parent: Attempt | None
+    arguments: str | None = None
+    place: str = ""
+    steps: set[str] = field(default_factory=set[str])
+    calls: dict[str, str] = field(default_factory=dict[str, str])
+    children: dict[str, Attempt] = field(default_factory=dict[str, Any])
+    resumed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
+    unfinished: dict[str, str] = field(default_factory=dict[str, str])
+    left: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
+    routes: set[str] = field(default_factory=set[str])
+    tools: set[UUID] = field(default_factory=set[UUID])
+    subgraphs: set[UUID | None] = field(default_factory=set[UUID | None])
+    counters: dict[str, Iterator[int]] = field(default_factory=dict[str, Any])
+    positions: Iterator[int] = field(default_factory=count)
+    error: BaseException | None = None
+    subgraphs_before: int = 0
+    frames: int = 0
+    number: int = 0
+
+    @property
+    def graph(self) -> str:
+        """The namespace of the graph that runs the task."""
+        return self.task.rpartition("|")[0]
+
+    @property
+    def is_caught(self) -> bool:
+        """Whether `error` has since been raised in the user's code. LangGraph drops it if nobody awaits the task."""
+        frames = [frame for frame, _ in walk_tb(None if self.error is None else self.error.__traceback__)]
+        later = frames[: max(len(frames) - self.frames, 0)]
+        return any(frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame in later)
+
+    def key(self, digest: str) -> str:
+        """Name the next question or read with this digest. A restarted task gets the same names."""
+        return f"{self.place} {digest} {next(self.counters.setdefault(digest, count()))}"
+
+    def nodes(self, run_id: UUID | None) -> list[Attempt]:
+        """Return the tasks of the subgraph that has this run id."""
+        return [each for each in self.children.values() if each.parent_run_id == run_id and each.arguments is None]
+
+    @property
+    def nesting(self) -> list[Attempt]:
+        """The attempts from the root graph down to this one."""
+        return [*(self.parent.nesting if self.parent else ()), self]
