@@ -30,7 +30,7 @@ ports:
 
 stopGraceSeconds: 10  # Set it above your longest step timeout.
 
-env: {}  # Other settings, such as AMENDS_LEDGER_NAME or AMENDS_OTLP_ENDPOINT.
+env: {}  # Other settings, such as AMENDS_LEDGER_NAME or AMENDS_OTLP_ENDPOINT. A value may be {valueFrom: ...}.
 envFrom: []
 
 networkPolicy:
@@ -48,7 +48,12 @@ podSecurityContext:
   runAsUser: 10001
   fsGroup: 10001
   seccompProfile: {type: RuntimeDefault}
+# These apply to the nodes and to the migration job.
 podAnnotations: {}
+podLabels: {}
 nodeSelector: {}
 tolerations: []
 affinity: {}
+
+migration:
+  podAnnotations: {}  # Overrides podAnnotations, for example to omit a sidecar that would keep the job from ending.

@@ -75,6 +75,85 @@ def test_missing_value_is_named(name):
         render(f"--set={name}=")
 
 
+TYPED_VALUES = """
+image: {tag: 20260101}
+imagePullSecrets: [registry, {name: 1234567}]
+ledger: {secretName: 20260101}
+podAnnotations: {scrape: true, port: 9464, build: 20260101, url: "http://a:1/b?c=d&e: f", inject: true}
+migration: {podAnnotations: {inject: false}}
+podLabels: {cost-center: 1234567, mesh: false}
+podSecurityContext: {runAsUser: 1000660000}
+nodeSelector: {spot: false, generation: 5}
+tolerations: [{key: spot, value: true, tolerationSeconds: 3000000}]
+affinity:
+  nodeAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - {weight: 1, preference: {matchExpressions: [{key: cores, operator: Gt, values: [8]}]}}
+env:
+  AMENDS_HOST: "::"
+  AMENDS_STOP_GRACE_S: 0
+  AMENDS_MAX_RUNNING_BYTES: 4294967296
+  UNSET: null
+  POD: {valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+networkPolicy: {from: {grpc: [{podSelector: {matchLabels: {client: true}}}]}}
+"""
+
+
+def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires(tmp_path):
+    (tmp_path / "values.yaml").write_text(TYPED_VALUES)
+    flags = ("--set=podAnnotations.retries=3,env.FLAG=false", "--set-string=tls.participants=false")
+    chart = render("--values", tmp_path / "values.yaml", *flags)
+    workloads = {kind: spec for kind, spec in chart.items() if "template" in spec}
+    assert workloads.keys() == {"Deployment", "Job"}
+    for kind, workload in workloads.items():
+        metadata, pod = workload["template"]["metadata"], workload["template"]["spec"]
+        assert metadata["annotations"] == {
+            "scrape": "true",
+            "port": "9464",
+            "build": "20260101",
+            "url": "http://a:1/b?c=d&e: f",
+            "retries": "3",
+            "inject": "false" if kind == "Job" else "true",
+        }
+        selector = {} if kind == "Job" else chart["Service"]["selector"]
+        assert metadata["labels"] == {"cost-center": "1234567", "mesh": "false", **selector}
+        assert (pod["securityContext"]["runAsUser"], pod["securityContext"]["runAsNonRoot"]) == (1000660000, True)
+        assert pod["imagePullSecrets"] == [{"name": "registry"}, {"name": "1234567"}]
+        assert pod["nodeSelector"] == {"spot": "false", "generation": "5"}
+        assert pod["tolerations"] == [{"key": "spot", "value": "true", "tolerationSeconds": 3000000}]
+        assert pod["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] == [
+            {"weight": 1, "preference": {"matchExpressions": [{"key": "cores", "operator": "Gt", "values": ["8"]}]}}
+        ]
+        assert [each["name"] for each in pod["volumes"]] == ["tmp", "auth", "tls"]
+        assert container_of(workload)["image"] == "amends:20260101"
+        env = {each["name"]: each.get("value", each.get("valueFrom")) for each in container_of(workload)["env"]}
+        assert env["AMENDS_LEDGER_URL"] == {"secretKeyRef": {"name": "20260101", "key": "url"}}
+        assert env["POD"] == {"fieldRef": {"fieldPath": "metadata.name"}}
+        names = ("AMENDS_HOST", "AMENDS_STOP_GRACE_S", "AMENDS_MAX_RUNNING_BYTES", "FLAG")
+        assert [env[name] for name in names] == ["::", "0", "4294967296", "false"]
+        assert env.keys().isdisjoint({"UNSET", "AMENDS_PARTICIPANT_CA_FILE"})
+    assert chart["NetworkPolicy"]["ingress"][0]["from"] == [{"podSelector": {"matchLabels": {"client": "true"}}}]
+
+
+def test_null_values_render_as_empty():
+    names = ("env", "podAnnotations", "podLabels", "migration", "nodeSelector", "tolerations", "imagePullSecrets")
+    job = render("--set=" + ",".join(f"{name}=null" for name in names))["Job"]["template"]
+    assert (job["metadata"], job["spec"]["tolerations"]) == ({"labels": {}, "annotations": {}}, [])
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ("--set-json=image.tag=1.10", "put image.tag in quotes"),
+        ("--set=env[0].name=A", "env must be a map"),
+        (r"--set=podLabels.app\.kubernetes\.io/name=x", "podLabels must not set"),
+    ],
+)
+def test_value_that_would_render_wrongly_is_refused(option, message):
+    with pytest.raises(ValueError, match=message):
+        render(option)
+
+
 def test_empty_peer_list_closes_the_port():
     rules = render("--set-json=networkPolicy.from.metrics=[]")["NetworkPolicy"]["ingress"]
     assert rules == [{"from": [{"podSelector": {}}], "ports": [{"port": 7070}]}]

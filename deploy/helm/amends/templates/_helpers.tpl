@@ -13,12 +13,71 @@ namespace: {{ quote .Release.Namespace }}
 labels: {{- include "amends.selector" . | nindent 2 }}
 {{- end }}
 
+{{/* A value as a quoted string. Without toJson, Helm prints 2097152 as 2.097152e+06. */}}
+{{- define "amends.string" -}}
+{{ kindIs "string" . | ternary . (toJson .) | toJson }}
+{{- end }}
+
+{{/* Not empty if a value is true. With --set-string, false arrives as a string, which templates count as true. */}}
+{{- define "amends.enabled" -}}
+{{ if has (toString . | lower) (list "true" "yes" "on" "1") }}true{{ end }}
+{{- end }}
+
+{{/* A value as JSON, with every number and boolean as a string and without null entries. */}}
+{{- define "amends.strings" -}}
+{{- $items := list }}
+{{- if kindIs "map" . }}
+{{- range $key, $value := . }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $items = append $items (printf "%s: %s" (toJson $key) (include "amends.strings" $value)) }}
+{{- end }}
+{{- end }}
+{{- printf "{%s}" (join ", " $items) }}
+{{- else if kindIs "slice" . }}
+{{- range . }}{{ $items = append $items (include "amends.strings" .) }}{{ end }}
+{{- printf "[%s]" (join ", " $items) }}
+{{- else }}
+{{- include "amends.string" . }}
+{{- end }}
+{{- end }}
+
+{{/* A Kubernetes object as JSON. The API server rejects a number or boolean in the fields that this makes strings. */}}
+{{- define "amends.object" -}}
+{{- $items := list }}
+{{- if kindIs "map" . }}
+{{- range $key, $value := . }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $isText := has $key (list "key" "name" "namespaces" "matchLabels" "value" "values") }}
+{{- $items = append $items (printf "%s: %s" (toJson $key) (include (ternary "amends.strings" "amends.object" $isText) $value)) }}
+{{- end }}
+{{- end }}
+{{- printf "{%s}" (join ", " $items) }}
+{{- else if kindIs "slice" . }}
+{{- range . }}{{ $items = append $items (include "amends.object" .) }}{{ end }}
+{{- printf "[%s]" (join ", " $items) }}
+{{- else }}
+{{- toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The labels of .Values.podLabels, as a map. */}}
+{{- define "amends.podLabels" -}}
+{{- range $name, $_ := include "amends.selector" . | fromYaml }}
+{{- if hasKey ($.Values.podLabels | default dict) $name }}
+{{- fail (printf "podLabels must not set %s, which selects the nodes" $name) }}
+{{- end }}
+{{- end }}
+{{- include "amends.strings" (.Values.podLabels | default dict) }}
+{{- end }}
+
 {{/* The coordinator's settings. Entries of .Values.env override them. */}}
 {{- define "amends.settings" -}}
-{{- if not (or .Values.insecure (and .Values.tls.secretName .Values.auth.secretName)) }}
+{{- if not (or (include "amends.enabled" .Values.insecure) (and .Values.tls.secretName .Values.auth.secretName)) }}
 {{- fail "set tls.secretName and auth.secretName, or accept the risk with insecure=true" }}
 {{- end }}
-AMENDS_INSECURE: {{ .Values.insecure }}
+{{- $clients := include "amends.enabled" .Values.tls.requireClientCertificates }}
+{{- $participants := include "amends.enabled" .Values.tls.participants }}
+AMENDS_INSECURE: {{ include "amends.enabled" .Values.insecure | default false }}
 AMENDS_PORT: {{ .Values.ports.grpc }}
 AMENDS_HEALTH_PORT: {{ .Values.ports.health }}
 AMENDS_PROMETHEUS_PORT: {{ .Values.ports.metrics }}
@@ -26,13 +85,13 @@ AMENDS_STOP_GRACE_S: {{ .Values.stopGraceSeconds }}
 {{- if .Values.tls.secretName }}
 AMENDS_TLS_CERT_FILE: /etc/amends/tls/tls.crt
 AMENDS_TLS_KEY_FILE: /etc/amends/tls/tls.key
-{{- else if or .Values.tls.requireClientCertificates .Values.tls.participants }}
+{{- else if or $clients $participants }}
 {{- fail "mutual TLS needs tls.secretName" }}
 {{- end }}
-{{- if .Values.tls.requireClientCertificates }}
+{{- if $clients }}
 AMENDS_TLS_CLIENT_CA_FILE: /etc/amends/tls/ca.crt
 {{- end }}
-{{- if .Values.tls.participants }}
+{{- if $participants }}
 AMENDS_PARTICIPANT_CA_FILE: /etc/amends/tls/ca.crt
 {{- end }}
 {{- if .Values.auth.secretName }}
@@ -51,35 +110,56 @@ AMENDS_SECRETS_DIR: /etc/amends/files
 automountServiceAccountToken: false
 # A Service named amends would otherwise set AMENDS_PORT=tcp://...
 enableServiceLinks: false
-securityContext: {{ toJson .Values.podSecurityContext }}
-{{ pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" | toYaml }}
+securityContext: {{ include "amends.object" (.Values.podSecurityContext | default dict) }}
+{{- $secrets := list }}
+{{- range kindIs "string" .Values.imagePullSecrets | ternary (list .Values.imagePullSecrets | compact) .Values.imagePullSecrets }}
+{{- $secrets = append $secrets (kindIs "map" . | ternary . (dict "name" .)) }}
+{{- end }}
+imagePullSecrets: {{ include "amends.strings" $secrets }}
+nodeSelector: {{ include "amends.strings" (.Values.nodeSelector | default dict) }}
+tolerations: {{ include "amends.object" (.Values.tolerations | default list) }}
+affinity: {{ include "amends.object" (.Values.affinity | default dict) }}
 volumes:
   - {name: tmp, emptyDir: {}}
   {{- range $name, $source := pick .Values "tls" "auth" "encryption" "files" }}
   {{- with $source.secretName }}
-  - {name: {{ $name }}, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
+  - {name: {{ $name }}, secret: {secretName: {{ include "amends.string" . }}, defaultMode: 0440}}
   {{- end }}
   {{- end }}
 {{- end }}
 
 {{- define "amends.container" -}}
-image: "{{ required "set image.repository to your build of deploy/Dockerfile" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+{{- $tag := .Values.image.tag | default .Chart.AppVersion }}
+{{- if and (kindIs "float64" $tag) (contains "." (toJson $tag)) }}
+{{- fail "put image.tag in quotes: YAML reads 1.10 as the number 1.1" }}
+{{- end -}}
+image: "{{ required "set image.repository to your build of deploy/Dockerfile" .Values.image.repository }}:{{ include "amends.string" $tag | trimAll "\"" }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 resources: {{ toJson .Values.resources }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
-envFrom: {{ toJson .Values.envFrom }}
+envFrom: {{ include "amends.object" (.Values.envFrom | default list) }}
+{{- $ledger := dict "name" (required "set ledger.secretName" .Values.ledger.secretName) "key" .Values.ledger.secretKey }}
+{{- $env := include "amends.settings" . | fromYaml }}
+{{- $_ := set $env "AMENDS_LEDGER_URL" (dict "valueFrom" (dict "secretKeyRef" $ledger)) }}
+{{- if not (kindIs "map" (.Values.env | default dict)) }}
+{{- fail "env must be a map, such as {AMENDS_LEDGER_NAME: shop}" }}
+{{- end }}
+{{- range $name, $value := .Values.env }}
+{{- if not (kindIs "invalid" $value) }}{{ $_ := set $env $name $value }}{{ end }}
+{{- end }}
+# References come first, because $(NAME) in a value expands only earlier variables.
 env:
-  - name: AMENDS_LEDGER_URL
-    valueFrom:
-      secretKeyRef:
-        name: {{ required "set ledger.secretName" .Values.ledger.secretName | quote }}
-        key: {{ quote .Values.ledger.secretKey }}
-  {{- range $name, $value := mergeOverwrite (include "amends.settings" . | fromYaml) .Values.env }}
-  {{- /* Without toJson, Helm prints 2097152 as 2.097152e+06. */}}
-  - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+  {{- $plain := dict }}
+  {{- range $name, $value := $env }}
+  {{- if hasKey (kindIs "map" $value | ternary $value dict) "valueFrom" }}
+  - {name: {{ quote $name }}, valueFrom: {{ include "amends.object" $value.valueFrom }}}
+  {{- else }}{{ $_ := set $plain $name $value }}{{ end }}
+  {{- end }}
+  {{- range $name, $value := $plain }}
+  - {name: {{ quote $name }}, value: {{ include "amends.string" $value }}}
   {{- end }}
 # Whole Secrets are mounted, because a subPath mount would not see rotated files.
 volumeMounts:

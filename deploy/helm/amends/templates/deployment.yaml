@@ -9,8 +9,8 @@ spec:
     matchLabels: {{- include "amends.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "amends.selector" . | nindent 8 }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      labels: {{ merge (include "amends.selector" . | fromYaml) (include "amends.podLabels" . | fromJson) | toJson }}
+      annotations: {{ include "amends.strings" (.Values.podAnnotations | default dict) }}
     spec:
       {{- include "amends.pod" . | nindent 6 }}
       # The margin covers the preStop hook and the release of the node's sagas.
@@ -23,7 +23,7 @@ spec:
             matchLabels: {{- include "amends.selector" . | nindent 14 }}
       containers:
         - name: coordinator
-          args: [serve, --host, {{ .Values.env.AMENDS_HOST | default "0.0.0.0" | quote }}]
+          args: [serve, --host, {{ get (kindIs "map" .Values.env | ternary .Values.env dict) "AMENDS_HOST" | default "0.0.0.0" | quote }}]
           {{- include "amends.container" . | nindent 10 }}
           ports:
             {{- range $name, $port := .Values.ports }}

@@ -1,4 +1,4 @@
-# The job's pod has none of the nodes' labels, so the Service and the disruption budget ignore it.
+# The job's pod lacks the nodes' selector labels, so the Service and the disruption budget ignore it.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -10,6 +10,11 @@ metadata:
 spec:
   backoffLimit: 4
   template:
+    metadata:
+      labels: {{ include "amends.podLabels" . }}
+      {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+      {{- range $name, $value := (.Values.migration | default dict).podAnnotations }}{{ $_ := set $annotations $name $value }}{{ end }}
+      annotations: {{ include "amends.strings" $annotations }}
     spec:
       restartPolicy: Never
       {{- include "amends.pod" . | nindent 6 }}

@@ -1,4 +1,4 @@
-{{- if .Values.networkPolicy.enabled }}
+{{- if include "amends.enabled" .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "amends.metadata" . | nindent 2 }}
@@ -11,9 +11,9 @@ spec:
     {{- range $name, $peers := .Values.networkPolicy.from }}
     {{- /* Kubernetes reads an empty `from` as "everyone". */}}
     {{- if $peers }}
-    - from: {{ toJson $peers }}
+    - from: {{ include "amends.object" $peers }}
       ports: [{port: {{ index $.Values.ports $name | required (print "networkPolicy.from: unknown port " $name) }}}]
     {{- end }}
     {{- end }}
-  egress: {{ toJson .Values.networkPolicy.egress }}
+  egress: {{ include "amends.object" (.Values.networkPolicy.egress | default list) }}
 {{- end }}
