@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from amends._certificates import read_certificates
 from amends._tls import CredentialsError, server_credentials, watch_tls
 from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.auth.authenticator import Authenticator
@@ -29,11 +30,17 @@ class Security:
         client = (settings.participant_cert_file or own[0], settings.participant_key_file or own[1])
         participant_ca = settings.participant_ca_file
         try:
-            self.credentials = server_credentials(watch_tls(settings.tls_client_ca_file, *own)) if own[0] else None
+            self._tls = watch_tls(settings.tls_client_ca_file, *own, server=True) if own[0] else None
+            self.credentials = None if self._tls is None else server_credentials(self._tls)
             self.participant_tls = watch_tls(participant_ca, *client) if participant_ca else None
             self.rules = _access_rules(settings)
         except CredentialsError as error:
             raise SettingsError([str(error)]) from None
+
+    def certificate_lifetime_used(self) -> float:
+        """Return the largest share of its validity period that a certificate in use has spent, or 0 without TLS."""
+        chains = [files.get().chain for files in (self._tls, self.participant_tls) if files is not None]
+        return max((leaf.lifetime_used() for chain in chains for leaf in read_certificates(chain)[:1]), default=0.0)
 
 
 def _access_rules(settings: Settings) -> AccessRules:

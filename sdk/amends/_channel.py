@@ -83,6 +83,13 @@ def open_channel(target: str, credentials: AnyCredentials = None, options: Chann
     return grpc.aio.secure_channel(target, credentials, options=merged)
 
 
+def uses_tls(target: str, credentials: AnyCredentials) -> bool:
+    """Return whether `open_channel` uses TLS with these arguments."""
+    if isinstance(credentials, Credentials):
+        return credentials.tls_material(local=is_local(target)) is not None
+    return credentials is not None
+
+
 def is_local(target: str) -> bool:
     """Return whether a target names only this machine, without resolving it."""
     addresses = re.sub(r"^(dns|ipv4|ipv6):(//[^/]*)?/?", "", target).replace(" ", "").split(",")

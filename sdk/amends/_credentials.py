@@ -11,7 +11,8 @@ from weakref import WeakSet
 
 import grpc
 
-from amends._tls import TlsMaterial, WatchedFiles, server_credentials, watch_tls
+from amends._certificates import read_certificates
+from amends._tls import TOKEN_LIMIT_BYTES, TlsMaterial, WatchedFiles, server_credentials, watch_tls
 from amends.errors import CredentialsError
 
 File: TypeAlias = str | os.PathLike[str] | None
@@ -59,7 +60,8 @@ class Credentials:
         if tls is False and (ca_file or cert_file):
             raise CredentialsError("TLS is turned off, but a CA or certificate file is given")
         self._tls = True if ca_file or cert_file else tls
-        self._files = watch_tls(_path(ca_file), _path(cert_file), _path(key_file))
+        self._paths = (_path(ca_file), _path(cert_file), _path(key_file))
+        self._files = watch_tls(*self._paths)
         self._headers = (("amends-reveal", "true"),) if reveal else ()
         self._authorization = _authorization(token, _path(token_file))
 
@@ -85,7 +87,12 @@ class Credentials:
         """
         if not self._files.get().chain:
             raise CredentialsError("a TLS server needs a certificate file and a key file")
-        return server_credentials(self._files)
+        try:
+            return server_credentials(watch_tls(*self._paths, server=True))
+        except CredentialsError:
+            if not read_certificates(self._files.get().chain)[0].allows_server:
+                raise
+            return server_credentials(self._files)  # the files were valid, and a later change is being ignored
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """Return the headers for the next call."""
@@ -128,6 +135,8 @@ def _from_function(function: Callable[[], str]) -> str:
 def _bearer(token: object, source: str) -> str:
     if not isinstance(token, str) or not (match := _TOKEN.fullmatch(token)):
         raise CredentialsError(f"{source} must be one string of printable ASCII, without spaces")
+    if len(match[1]) > TOKEN_LIMIT_BYTES:
+        raise CredentialsError(f"{source} has {len(match[1])} bytes; the limit is {TOKEN_LIMIT_BYTES}")
     return f"Bearer {match[1]}"
 
 

@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import codecs
 import logging
-import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import grpc
 
+from amends._certificates import ca_problem, key_pair_problem
 from amends.errors import CredentialsError as CredentialsError  # noqa: PLC0414 - exported for the coordinator
 
 T = TypeVar("T")
@@ -26,6 +25,13 @@ log = logging.getLogger("amends.credentials")
 
 RELOAD_INTERVAL_S = 1.0
 
+TOKEN_LIMIT_BYTES = 64 << 10
+METADATA_OPTIONS = (
+    ("grpc.max_metadata_size", 2 * TOKEN_LIMIT_BYTES),
+    ("grpc.absolute_max_metadata_size", 2 * TOKEN_LIMIT_BYTES),
+)
+"""Server options that admit the largest token. Between its soft and its absolute limit, gRPC fails calls at random."""
+
 
 class WatchedFiles(Generic[T]):
     """A value parsed from files. Thread-safe.
@@ -33,6 +39,9 @@ class WatchedFiles(Generic[T]):
     `parse` receives each file's content, which is empty for an empty path. If the first load fails, the constructor
     raises `CredentialsError`. A later failure is logged and the last valid value stays, because a rotation replaces a
     certificate and its key one after the other.
+
+    Attributes:
+        last_error: Why the files were refused at the last check, or empty.
     """
 
     def __init__(self, paths: Sequence[str], parse: Callable[..., T]) -> None:
@@ -41,18 +50,18 @@ class WatchedFiles(Generic[T]):
         self._contents = self._read()
         self._value = parse(*self._contents)
         self._checked_s = time.monotonic()
-        self._last_error = ""
+        self.last_error = ""
 
-    def get(self) -> T:
-        """Return the value. It is the same object until the files change."""
-        if time.monotonic() - self._checked_s >= RELOAD_INTERVAL_S and self._lock.acquire(blocking=False):
+    def get(self, *, fresh: bool = False) -> T:
+        """Return the value. It is the same object until the files change. `fresh` checks them now."""
+        if (fresh or time.monotonic() - self._checked_s >= RELOAD_INTERVAL_S) and self._lock.acquire(blocking=False):
             try:
                 self._reload()
-                self._last_error = ""
+                self.last_error = ""
             except CredentialsError as error:
-                if self._last_error != str(error):
+                if self.last_error != str(error):
                     log.warning("keeping the previous credentials: %s", error)
-                self._last_error = str(error)
+                self.last_error = str(error)
             finally:
                 self._checked_s = time.monotonic()
                 self._lock.release()
@@ -93,16 +102,14 @@ class TlsMaterial:
         return grpc.ssl_server_certificate_configuration([(self.key, self.chain)], self.ca or None)
 
 
-def watch_tls(ca_file: str, cert_file: str, key_file: str) -> WatchedFiles[TlsMaterial]:
-    """Load and validate TLS files. gRPC would report an invalid one only as a failed connection."""
+def watch_tls(ca_file: str, cert_file: str, key_file: str, *, server: bool = False) -> WatchedFiles[TlsMaterial]:
+    """Load and validate TLS files. A renewal that is not valid yet takes effect once it is."""
 
     def parse(ca: bytes, chain: bytes, key: bytes) -> TlsMaterial:
-        if ca_file and not has_ca_certificates(ca):
-            raise CredentialsError(f"{ca_file} contains no PEM CA certificates")
-        if cert_file and not is_key_pair(cert_file, key_file):
-            raise CredentialsError(
-                f"{cert_file} and {key_file} must be a PEM certificate chain and its key, without a password"
-            )
+        if ca_file and (problem := ca_problem(ca)):
+            raise CredentialsError(f"{ca_file} {problem}")
+        if cert_file and (problem := key_pair_problem(cert_file, key_file, chain, server=server)):
+            raise CredentialsError(f"cannot use {cert_file} and {key_file}: {problem}")
         return TlsMaterial(ca, chain, key)
 
     return WatchedFiles((ca_file, cert_file, key_file), parse)
@@ -118,31 +125,3 @@ def server_credentials(files: WatchedFiles[TlsMaterial]) -> grpc.ServerCredentia
         return None if served is previous else served.for_server()
 
     return grpc.dynamic_ssl_server_credentials(initial.for_server(), fetch, bool(initial.ca))
-
-
-@lru_cache(maxsize=32)
-def has_ca_certificates(content: bytes) -> bool:
-    """Return whether `content` has PEM certificates. Text between them may be non-ASCII.
-
-    Cached because parsing a system CA bundle blocks the event loop for 0.2 s, and an invalid key repeats the check.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    try:
-        context.load_verify_locations(cadata=content.decode("latin-1").encode("ascii", "replace").decode("ascii"))
-    except (ssl.SSLError, ValueError):
-        return False
-    return True
-
-
-def is_key_pair(cert_file: str | Path, key_file: str | Path) -> bool:
-    """Return whether the files hold a PEM certificate chain and its unencrypted key."""
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, password=_no_password)
-    except (OSError, ValueError):
-        return False
-    return True
-
-
-def _no_password() -> str:
-    """Stop OpenSSL from prompting on the terminal."""
-    raise ValueError("the key has a password")

@@ -108,7 +108,7 @@ class Site:
 
     def replace_certificates(self):
         """Issue every certificate from a new CA."""
-        authority = trustme.CA()
+        self.authority = authority = trustme.CA()
         authority.cert_pem.write_to_path(self.folder / "ca.pem")
         for name in ("coordinator", "vault", "client", "on-call"):
             issued = authority.issue_cert(f"{name}.test", "127.0.0.1")

@@ -6,7 +6,7 @@ import time
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
-from amends._tls import WatchedFiles
+from amends._tls import TOKEN_LIMIT_BYTES, WatchedFiles
 from amends_coordinator.auth.errors import UnauthenticatedError
 from amends_coordinator.auth.principals import AuthFile, Principal
 
@@ -29,6 +29,8 @@ class Authenticator:
         if len(words) != 2 or words[0].lower() != "bearer":
             raise UnauthenticatedError("send exactly one `authorization: Bearer TOKEN` header")
         token, now_s = words[1], time.time()
+        if len(token) > TOKEN_LIMIT_BYTES:
+            raise UnauthenticatedError(f"the token has {len(token)} bytes; the limit is {TOKEN_LIMIT_BYTES}")
         if (entry := self._file.get().by_token(token)) is not None:
             if entry.is_expired(now_s):
                 raise UnauthenticatedError("the token has expired")

@@ -27,10 +27,14 @@ ALGORITHMS = frozenset((*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA"))
 
 CLOCK_SKEW_S = 60  # applies to `nbf` and `iat`, but not to `exp`
 FETCH_TIMEOUT_S = 3.0
-MIN_REFRESH_S = 5.0  # limits the fetches that tokens with unknown key ids can cause
+KEY_WAIT_S = 4.0  # below the deadlines of the SDK, which does not retry every call that times out
+MIN_REFRESH_S = 1.0  # limits the fetches that tokens with unknown key ids can cause
 REFRESH_S = 300.0
 MAX_KEY_AGE_S = 3_600.0  # how long keys stay valid while the URL fails
+JWKS_LIMIT_BYTES = 1 << 20
+CACHE_BYTES = 16 << 20
 
+_UNKNOWN_KEY = "the JWT is not signed by a known key"
 _PROBLEMS: dict[type[Exception], str] = {
     jwt.ExpiredSignatureError: "has expired",
     jwt.ImmatureSignatureError: "is not valid yet",
@@ -45,6 +49,7 @@ class Claims:
     subject: str
     groups: frozenset[str]
     expires_s: float
+    token_bytes: int
 
 
 class KeySet:
@@ -52,11 +57,11 @@ class KeySet:
 
     def __init__(self, source: str, content: bytes) -> None:
         self.keys: list[jwt.PyJWK] = []
-        self.verified: LRUCache[str, Claims] = LRUCache(4_096)
+        self.verified: LRUCache[str, Claims] = LRUCache(CACHE_BYTES, lambda claims: claims.token_bytes)
         try:
             for data in json.loads(content)["keys"]:
                 self._add(data)
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             raise CredentialsError(f'{source} is not a JSON Web Key Set: expected {{"keys": [...]}}') from None
         if not self.keys:
             raise CredentialsError(f"{source} has no public RSA, EC or EdDSA signing key")
@@ -69,9 +74,24 @@ class KeySet:
         """Skip what cannot verify a signature: providers publish encryption keys in the same set."""
         if data.get("use", "sig") == "sig" and "d" not in data:
             for algorithm in RSA_ALGORITHMS if data.get("kty") == "RSA" and "alg" not in data else (None,):
-                with suppress(jwt.PyJWTError, NotImplementedError):
+                with suppress(jwt.PyJWTError, NotImplementedError, ValueError, LookupError, TypeError):
                     if (key := jwt.PyJWK(data, algorithm)).algorithm_name in ALGORITHMS:
                         self.keys.append(key)
+
+
+class _FileKeys:
+    """The keys of a file."""
+
+    def __init__(self, path: str) -> None:
+        self._file = WatchedFiles((path,), partial(KeySet, path))
+
+    def get(self) -> KeySet | None:
+        return self._file.get()
+
+    async def current(self) -> KeySet | None:
+        """Return the keys that the file holds now, or None if it is invalid."""
+        keys = self._file.get(fresh=True)
+        return None if self._file.last_error else keys
 
 
 class _RemoteKeys:
@@ -80,46 +100,66 @@ class _RemoteKeys:
     def __init__(self, url: str) -> None:
         self._url = url
         self._keys: KeySet | None = None
-        self._fetched_s = self._tried_s = -math.inf
-        self._task: asyncio.Task[None] | None = None
+        self._fetched_s = self._tried_s = -math.inf  # when the last successful fetch began, and the last one ended
+        self._task: asyncio.Task[bool] | None = None
 
     def get(self) -> KeySet | None:
         age_s = time.monotonic() - self._fetched_s
         if age_s > REFRESH_S:
-            self.refresh()
+            self._refresh()
         return self._keys if age_s < MAX_KEY_AGE_S else None
 
-    def refresh(self) -> asyncio.Task[None]:
-        if self._task is None or (self._task.done() and time.monotonic() - self._tried_s >= MIN_REFRESH_S):
-            self._task = asyncio.create_task(self._refresh(), name="fetch JWKS")
+    async def current(self) -> KeySet | None:
+        """Return the keys of a fetch that begins after this call, or None if it fails or is slow.
+
+        An earlier fetch cannot prove that a key is unknown, because the provider may have published it since.
+        """
+        asked_s = time.monotonic()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(KEY_WAIT_S):
+                while await asyncio.shield(self._refresh()):
+                    if self._fetched_s >= asked_s:
+                        return self._keys
+        return None
+
+    def _refresh(self) -> asyncio.Task[bool]:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._fetch_in_turn(), name="fetch JWKS")
         return self._task
 
-    async def _refresh(self) -> None:
+    async def _fetch_in_turn(self) -> bool:
+        await asyncio.sleep(max(0.0, self._tried_s + MIN_REFRESH_S - time.monotonic()))
+        began_s = time.monotonic()
         try:
             self._keys = await asyncio.wait_for(asyncio.to_thread(self._fetch), 2 * FETCH_TIMEOUT_S)
-            self._fetched_s = time.monotonic()
         except (OSError, CredentialsError) as error:
             # The text of a requests error contains the URL, which may hold a secret.
             _log.warning("cannot fetch JWKS", error=type(error).__name__ if isinstance(error, OSError) else str(error))
+            return False
         finally:
             self._tried_s = time.monotonic()
+        self._fetched_s = began_s
+        return True
 
     def _fetch(self) -> KeySet:
+        content, end_s = bytearray(), time.monotonic() + 2 * FETCH_TIMEOUT_S
         with requests.Session() as session:
             session.trust_env = self._url.startswith("https:")  # a plain URL is loopback, which no proxy may see
-            response = session.get(self._url, timeout=FETCH_TIMEOUT_S, allow_redirects=False)
-        if response.status_code != 200:
-            raise CredentialsError(f"AMENDS_JWKS returned HTTP {response.status_code}")
-        return KeySet("AMENDS_JWKS", response.content)
+            with session.get(self._url, timeout=FETCH_TIMEOUT_S, allow_redirects=False, stream=True) as response:
+                if response.status_code != 200:
+                    raise CredentialsError(f"AMENDS_JWKS returned HTTP {response.status_code}")
+                for chunk in response.iter_content(64):  # small, so that a trickling response frees this thread
+                    content += chunk
+                    if len(content) > JWKS_LIMIT_BYTES or time.monotonic() > end_s:
+                        raise CredentialsError("the response of AMENDS_JWKS is too large or too slow")
+        return KeySet("AMENDS_JWKS", bytes(content))
 
 
 class JwtVerifier:
     """Checks a JWT's signature, issuer, audience and lifetime. The constructor raises `CredentialsError`."""
 
     def __init__(self, jwks: str, *, issuer: str, audience: str, groups_claim: str) -> None:
-        self._source: _RemoteKeys | WatchedFiles[KeySet] = (
-            _RemoteKeys(jwks) if "://" in jwks else WatchedFiles((jwks,), partial(KeySet, jwks))
-        )
+        self._source = _RemoteKeys(jwks) if "://" in jwks else _FileKeys(jwks)
         self._issuer, self._audience, self._groups_claim = issuer, audience, groups_claim
 
     async def verify(self, token: str) -> Claims:
@@ -136,11 +176,23 @@ class JwtVerifier:
 
     async def _decode(self, token: str, keys: KeySet | None) -> Claims:
         header = jwt.get_unverified_header(token)
-        if isinstance(self._source, _RemoteKeys) and (keys is None or not keys.candidates(header)):
-            await asyncio.shield(self._source.refresh())
-            keys = self._source.get()
-        if keys is None:
+        if header.get("alg") not in ALGORITHMS:
+            raise UnauthenticatedError(_UNKNOWN_KEY)
+        if keys is not None:
+            if claims := self._claims(token, header, keys):
+                return claims
+            if any(key.key_id for key in keys.candidates(header)) and header.get("kid"):
+                raise UnauthenticatedError(_UNKNOWN_KEY)  # the key that it names did not sign it
+        current = await self._source.current()
+        latest = current or self._source.get()  # an earlier fetch may have succeeded during the wait
+        if latest is not None and (claims := self._claims(token, header, latest)):
+            return claims
+        if current is None:
             raise KeysUnavailableError("the coordinator cannot fetch the JWT signing keys; see its log")
+        raise UnauthenticatedError(_UNKNOWN_KEY)
+
+    def _claims(self, token: str, header: dict[str, Any], keys: KeySet) -> Claims | None:
+        """Verify a token. Return None if none of the keys signed it."""
         for key in keys.candidates(header):
             with suppress(jwt.InvalidSignatureError):
                 payload = jwt.decode(
@@ -154,9 +206,10 @@ class JwtVerifier:
                 )
                 if not (0 < len(payload["sub"]) <= 255 and payload["sub"].isprintable()):
                     raise UnauthenticatedError("the JWT's subject must have 1 to 255 printable characters")
-                claims = keys.verified[token] = Claims(payload["sub"], self._groups(payload), float(payload["exp"]))
+                claims = Claims(payload["sub"], self._groups(payload), float(payload["exp"]), len(token))
+                keys.verified[token] = claims
                 return claims
-        raise UnauthenticatedError("the JWT is not signed by a known key")
+        return None
 
     def _groups(self, payload: dict[str, Any]) -> frozenset[str]:
         """Read a claim by its name, which may be a URL, or by a dotted path such as `realm_access.roles`."""

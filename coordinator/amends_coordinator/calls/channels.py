@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import math
+import time
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import grpc.aio
 
+from amends._tls_errors import tls_cause
 from amends_coordinator.calls.call_stream import CallStreams
 from amends_coordinator.calls.tls import Credentials, SecretError, Secrets, open_channel, read_credentials
 
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
 MAX_CHANNELS = 1_000
 FRAMING_BYTES = 64 << 10
+DIAGNOSIS_TTL_S = 1.0
 
 TRAILERS_LIMIT_BYTES = 1 << 20
 """Above its default of 8 KiB gRPC drops replies at random, which would turn a long rejection into an unknown outcome.
@@ -39,6 +43,22 @@ class Connection:
     channel: grpc.aio.Channel
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     _streams: CallStreams | None = None
+    _connect_error: str = ""
+    _diagnosed_s: float = -math.inf
+
+    async def connect_error(self) -> str:
+        """Return gRPC's text for the last failed connection attempt, if any.
+
+        gRPC tells it only to a call. A health check on a failed channel ends at once, without being sent.
+        """
+        if self.channel.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            return ""
+        if time.monotonic() - self._diagnosed_s >= DIAGNOSIS_TTL_S:
+            try:
+                await self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=DIAGNOSIS_TTL_S)
+            except grpc.aio.AioRpcError as error:
+                self._connect_error, self._diagnosed_s = error.details() or "", time.monotonic()
+        return self._connect_error
 
     def streams(self, payload_limit_bytes: int) -> CallStreams:
         """Return the channel's call streams."""
@@ -137,6 +157,15 @@ class Channels:
                     return f"participant {instance.participant} can't be reached: {error}"
         return ""
 
+    async def tls_error(self, instances: Sequence[InstanceRow]) -> str:
+        """Describe the first TLS fault among the connections to these instances, or return an empty string."""
+        for instance in instances:
+            if (connection := self._connection(instance)) is not None:
+                secure = (self._tls if instance.connection is None else instance.connection.tls) is not None
+                if cause := tls_cause(await connection.connect_error(), secure=secure):
+                    return cause if len(instances) == 1 else f"at {instance.address}, {cause}"
+        return ""
+
     async def close(self) -> None:
         """Close all channels and cancel their calls."""
         connections = tuple(self._connections.values())
@@ -171,7 +200,7 @@ class Channels:
         connection = self._connections.get(key)
         if connection is None:
             options = channel_options(config.target, self._limit_bytes)
-            connection = Connection(open_channel(config, found, self._secrets, options))
+            connection = Connection(open_channel(config, found, options))
             self._connections[key] = connection
             self._close_oldest()
         else:

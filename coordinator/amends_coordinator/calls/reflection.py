@@ -14,6 +14,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from google.protobuf.message import DecodeError
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
 
+from amends._tls_errors import tls_cause
 from amends_coordinator.calls.attempt import redact
 from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.calls.tls import SecretError, connection_faults, open_channel, read_credentials
@@ -63,13 +64,13 @@ class Reflection:
         try:
             found = read_credentials(connection, self._secrets)
             options = channel_options(connection.target, self._limit_bytes)
-            channel = open_channel(connection, found, self._secrets, options)
+            channel = open_channel(connection, found, options)
         except SecretError as error:
             raise NotDescribedError(str(error)) from error
         try:
             async with asyncio.timeout(self._timeout_s):
                 for version in VERSIONS:
-                    fetcher = _DescriptorFetcher(channel, version, connection.target, found.metadata, self._limit_bytes)
+                    fetcher = _DescriptorFetcher(channel, version, connection, found.metadata, self._limit_bytes)
                     try:
                         return await fetcher.fetch(services)
                     except _UnsupportedVersionError:
@@ -99,7 +100,7 @@ class _DescriptorFetcher:
         self,
         channel: grpc.aio.Channel,
         version: str,
-        target: str,
+        connection: StaticConnection,
         metadata: Sequence[tuple[str, str]],
         limit_bytes: int,
     ) -> None:
@@ -108,7 +109,7 @@ class _DescriptorFetcher:
             request_serializer=_pb.ServerReflectionRequest.SerializeToString,
             response_deserializer=_pb.ServerReflectionResponse.FromString,
         )
-        self._target = target
+        self._target, self._secure = connection.target, connection.tls is not None
         self._metadata = metadata
         self._limit_bytes = limit_bytes
         self._size = 0
@@ -191,6 +192,8 @@ class _DescriptorFetcher:
         match error.code():
             case grpc.StatusCode.UNAVAILABLE:
                 advice = "check that the server is running and that the TLS settings match"
+                if cause := tls_cause(details, secure=self._secure):
+                    advice = f"{cause}; {advice}"
             case grpc.StatusCode.UNAUTHENTICATED | grpc.StatusCode.PERMISSION_DENIED:
                 advice = "check the token and the client certificate"
             case grpc.StatusCode.RESOURCE_EXHAUSTED:

@@ -1,10 +1,12 @@
 """Reads the certificates, keys and tokens of static participants and opens channels with them.
 
-Secrets are files in one directory and are reloaded when they change. Errors and logs never quote their content.
+Secrets are files in one directory and are reloaded when they change. An unusable renewal of TLS files is logged, and
+the previous ones stay in use. Errors and logs never quote their content.
 """
 
 from __future__ import annotations
 
+import math
 import re
 import stat
 import time
@@ -15,7 +17,8 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from amends._tls import as_utf8, has_ca_certificates, is_key_pair
+from amends._certificates import ca_problem, key_pair_problem
+from amends._tls import TOKEN_LIMIT_BYTES, as_utf8, log
 from amends_coordinator.ports.connections import SECRET_NAME
 
 if TYPE_CHECKING:
@@ -26,7 +29,7 @@ if TYPE_CHECKING:
 
 MAX_SECRET_BYTES = 1 << 20
 CACHE_TTL_S = 1.0
-TOKEN = re.compile(rb"[\x21-\x7e]{1,8192}")
+TOKEN = re.compile(rb"[\x21-\x7e]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +42,7 @@ class Credentials:
 
 def read_credentials(connection: StaticConnection, secrets: Secrets) -> Credentials:
     """Read a connection's secrets, or raise `SecretError`."""
-    names = connection.tls.files() if connection.tls is not None else ()
-    files = tuple(secrets.content(name) if name else b"" for name in names)
+    files = () if connection.tls is None else secrets.tls_files(connection.tls)
     metadata = connection.headers
     if connection.token_file and connection.tls is not None:  # never in plain text
         metadata = (*metadata, ("authorization", f"Bearer {secrets.token(connection.token_file)}"))
@@ -48,12 +50,11 @@ def read_credentials(connection: StaticConnection, secrets: Secrets) -> Credenti
 
 
 def open_channel(
-    connection: StaticConnection, found: Credentials, secrets: Secrets, options: Sequence[tuple[str, str | int]]
+    connection: StaticConnection, found: Credentials, options: Sequence[tuple[str, str | int]]
 ) -> grpc.aio.Channel:
-    """Open a channel. Raises `SecretError` if a TLS file is invalid."""
+    """Open a channel with the result of `read_credentials`."""
     if connection.tls is None:
         return grpc.aio.insecure_channel(connection.target, options=options)
-    check_files(connection.tls, secrets)
     authorities, chain, key = (content or None for content in found.files)
     credentials = grpc.ssl_channel_credentials(authorities, key, chain)
     name = connection.tls.server_name
@@ -88,15 +89,11 @@ def _errors(checks: Mapping[str, Callable[[], object]]) -> dict[str, str]:
 
 def check_files(tls: TlsOptions, secrets: Secrets) -> None:
     """Raise `SecretError` for invalid certificates or keys. gRPC would report only a failed connection."""
-    if tls.ca_file and not has_ca_certificates(secrets.content(tls.ca_file)):
-        raise SecretError(f"{tls.ca_file} in the secrets directory contains no PEM CA certificates")
-    if tls.client_certificate_file:
-        chain, key = secrets.path(tls.client_certificate_file), secrets.path(tls.client_key_file)
-        if not is_key_pair(chain, key):
-            raise SecretError(
-                f"{tls.client_certificate_file} and {tls.client_key_file} in the secrets directory must be a PEM "
-                "certificate chain and its key, without a password"
-            )
+    if tls.ca_file and (problem := ca_problem(secrets.content(tls.ca_file))):
+        raise SecretError(f"{tls.ca_file} in the secrets directory {problem}")
+    chain, key = tls.client_certificate_file, tls.client_key_file
+    if chain and (problem := key_pair_problem(secrets.path(chain), secrets.path(key), secrets.content(chain))):
+        raise SecretError(f"cannot use {chain} and {key} in the secrets directory: {problem}")
 
 
 class SecretError(Exception):
@@ -108,6 +105,13 @@ class _CachedFile:
     stamp: tuple[int, int, int]
     content: bytes = field(repr=False)
     checked_s: float
+
+
+@dataclass(slots=True)
+class _AcceptedFiles:
+    contents: tuple[bytes, ...] = field(repr=False)
+    last_error: str = ""
+    retry_s: float = -math.inf
 
 
 class Secrets:
@@ -122,12 +126,35 @@ class Secrets:
         self._directory = directory
         self._monotonic_s = monotonic_s
         self._cache: dict[str, _CachedFile] = {}
+        self._accepted: dict[tuple[str, ...], _AcceptedFiles] = {}
 
-    def content(self, name: str) -> bytes:
+    def tls_files(self, tls: TlsOptions) -> tuple[bytes, ...]:
+        """Return the last usable contents of a connection's TLS files. Raises `SecretError` if there never were any."""
+        names, now_s = tls.files(), self._monotonic_s()
+        accepted = self._accepted.get(names)
+        if accepted is not None and now_s < accepted.retry_s:
+            return accepted.contents
+        try:
+            contents = tuple(self.content(name) if name else b"" for name in names)
+            if accepted is None or contents != accepted.contents:
+                check_files(tls, self)
+                # OpenSSL validates by path, so it may have seen newer files than the cache holds.
+                if contents != tuple(self.content(name, fresh=True) if name else b"" for name in names):
+                    return self.tls_files(tls)
+                accepted = self._accepted[names] = _AcceptedFiles(contents)
+        except SecretError as error:
+            if accepted is None:
+                raise
+            if accepted.last_error != str(error):
+                log.warning("keeping the previous credentials: %s", error)
+            accepted.last_error, accepted.retry_s = str(error), now_s + CACHE_TTL_S
+        return accepted.contents
+
+    def content(self, name: str, *, fresh: bool = False) -> bytes:
         """Return a file's content, as the same object until the file changes. Raises `SecretError`."""
         now_s = self._monotonic_s()
         cached = self._cache.get(name)
-        if cached is not None and now_s - cached.checked_s < CACHE_TTL_S:
+        if cached is not None and not fresh and now_s - cached.checked_s < CACHE_TTL_S:
             return cached.content
         path = self.path(name)
         try:
@@ -150,6 +177,8 @@ class Secrets:
         token = self.content(name).strip()
         if not TOKEN.fullmatch(token):
             raise SecretError(f"{name} in the secrets directory must hold one token of printable ASCII, without spaces")
+        if len(token) > TOKEN_LIMIT_BYTES:
+            raise SecretError(f"the token in {name} has {len(token)} bytes; the limit is {TOKEN_LIMIT_BYTES}")
         return token.decode("ascii")
 
     def path(self, name: str) -> Path:

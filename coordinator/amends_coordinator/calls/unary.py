@@ -79,7 +79,7 @@ class UnaryParticipants:
         slot = None if self._capacity.has_queue(instances[0].participant) else self._take_slot(instances)
         if slot is None:
             if (self._channels.ready_now(instances) or await self._channels.ready(instances)) is None:
-                return self._not_reached(service, instances)
+                return await self._not_reached(service, instances)
             queued_time = self._clock.now()
             try:
                 slot = await self._wait_for_slot(request, service, instances[0].participant)
@@ -91,7 +91,7 @@ class UnaryParticipants:
                 )
             if slot is None:
                 reached = self._channels.ready_now(instances) is not None
-                return _full(instances) if reached else self._not_reached(service, instances)
+                return _full(instances) if reached else await self._not_reached(service, instances)
             latest_time = _extended_deadline(request, max(0, self._clock.now() - queued_time))
         try:
             timeout_us = min(request.timeout_us, latest_time - self._clock.now())
@@ -158,8 +158,12 @@ class UnaryParticipants:
         live = self._directory.instances(service=service, participant=instance.participant)
         return [each for each in live if each.address == instance.address] or [instance]
 
-    def _not_reached(self, service: str, instances: Sequence[InstanceRow]) -> Answer:
-        return _not_sent(self._channels.secret_error(instances) or _unreachable(service, instances))
+    async def _not_reached(self, service: str, instances: Sequence[InstanceRow]) -> Answer:
+        if error := self._channels.secret_error(instances):
+            return _not_sent(error)
+        where = ", ".join(instance.address for instance in instances)
+        cause = await self._channels.tls_error(instances) or "is the process running?"
+        return _not_sent(f"no connection to {where} for {service}; {cause}")
 
     def _take_slot(self, instances: Sequence[InstanceRow]) -> Slot | None:
         """Take a slot at the first ready instance with free capacity, if any."""
@@ -222,13 +226,6 @@ def _may_stream(request: CallRequest, instance: InstanceRow, instances: Sequence
     if instance.connection is not None or request.attempt > 1:
         return False
     return len(instances) == 1 or sum(each.address == instance.address for each in instances) < 2
-
-
-def _unreachable(service: str, instances: Sequence[InstanceRow]) -> str:
-    where = ", ".join(instance.address for instance in instances)
-    secured = any(each.connection is not None and each.connection.tls is not None for each in instances)
-    hint = "is it running, and is its certificate valid?" if secured else "is the process running?"
-    return f"no connection to {where} for {service}; {hint}"
 
 
 def _not_sent(message: str, *, reason: str = "") -> Answer:

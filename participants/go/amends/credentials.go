@@ -2,14 +2,19 @@ package amends
 
 import (
 	"context"
+	"crypto/ecdsa"
+	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"log"
 	"net"
 	"os"
 	"slices"
 	"strings"
+	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
@@ -17,7 +22,7 @@ import (
 )
 
 // Credentials secure both directions. The files are read for each connection, and the token for each call, so they
-// can be rotated without a restart. The zero value means plaintext.
+// can be rotated without a restart. An unusable renewal is logged and ignored. The zero value means plaintext.
 type Credentials struct {
 	Token, TokenFile, CAFile, CertFile, KeyFile string
 	// CoordinatorName, if set, is the DNS name that a client's certificate must have.
@@ -73,10 +78,50 @@ func (c Credentials) transport(secure bool) credentials.TransportCredentials {
 	return reloadingTLS{credentials.NewTLS(nil), c}
 }
 
+// lastUsable maps Credentials to the last *tls.Config that their files gave.
+var lastUsable sync.Map
+
 func (c Credentials) config() (*tls.Config, error) {
+	config, err := c.load()
+	if err == nil {
+		lastUsable.Store(c, config.Clone())
+		return config, nil
+	}
+	previous, found := lastUsable.Load(c)
+	if !found {
+		return nil, err
+	}
+	log.Printf("keeping the previous credentials: %v", err)
+	return previous.(*tls.Config).Clone(), nil
+}
+
+// checkLeaf refuses a certificate that the coordinator's gRPC library would not accept.
+func checkLeaf(der []byte) error {
+	leaf, err := x509.ParseCertificate(der)
+	if err != nil {
+		return err
+	}
+	if now := time.Now(); now.Before(leaf.NotBefore) || now.After(leaf.NotAfter) {
+		return fmt.Errorf("the certificate is valid only from %v to %v", leaf.NotBefore, leaf.NotAfter)
+	}
+	switch key := leaf.PublicKey.(type) {
+	case *rsa.PublicKey:
+		return nil
+	case *ecdsa.PublicKey:
+		if name := key.Params().Name; name == "P-256" || name == "P-384" {
+			return nil
+		}
+	}
+	return errors.New("the coordinator accepts only RSA, P-256 and P-384 keys")
+}
+
+func (c Credentials) load() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if c.CertFile != "" {
 		pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
+		if err == nil {
+			err = checkLeaf(pair.Certificate[0])
+		}
 		if err != nil {
 			return nil, fmt.Errorf("cannot load %s and its key: %w", c.CertFile, err)
 		}

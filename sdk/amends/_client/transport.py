@@ -20,12 +20,13 @@ from grpc import StatusCode
 
 from amends import errors
 from amends._batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
-from amends._channel import AnyCredentials, Backoff, ChannelOptions, open_channel
+from amends._channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
 from amends._client.starts import DETAILS, DrivenAttempt, StartBatcher, allows_batching
 from amends._credentials import Credentials
 from amends._failover import FailoverChannel
+from amends._tls_errors import tls_cause
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
@@ -99,6 +100,7 @@ class Transport:
         """Open a channel to `target`, or take ownership of `channel`, which needs `batching` to use a stream."""
         overrides = dict(options)
         self.target, self.timeouts = target, timeouts
+        self._secure = uses_tls(target, credentials)
         self.failover = FailoverChannel(
             target, lambda address, extra: open_channel(address, credentials, [*extra, *overrides.items()])
         )
@@ -282,7 +284,7 @@ class Transport:
             if self.spare_count and self._is_node_failure(error, sent_s):
                 await self.failover.fail_over(generation)
             # Keep the new error out of local variables: a reference cycle would keep the request in memory.
-            raise _translate(error, self.target, self._error_prefix(doing)) from error
+            raise _translate(error, self.target, self._error_prefix(doing), secure=self._secure) from error
         except (grpc.aio.UsageError, asyncio.CancelledError) as error:
             error.__traceback__ = None
             if self._closed:
@@ -351,18 +353,17 @@ _ADVICE = {
 
 # gRPC reveals the origin of a status only in its message.
 _NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolution failed|errors resolving")
-_HANDSHAKE_FAILED = re.compile(r"ssl|tls|peer name|verification|socket closed", re.IGNORECASE)
 _HTTP_STATUS = re.compile(r"http2 header with status: (\d+)")
 _PERMANENT_HTTP_STATUSES = ("400", "401", "403", "413", "431")
 """Every other status is retried. That includes 404, which nginx sends on a timeout if its error page is missing."""
 _INTERRUPTED = (StatusCode.UNAVAILABLE, StatusCode.CANCELLED, StatusCode.INTERNAL, StatusCode.UNKNOWN)
 
 
-def _translate(error: grpc.aio.AioRpcError, target: str, prefix: str) -> CoordinatorError:
+def _translate(error: grpc.aio.AioRpcError, target: str, prefix: str, *, secure: bool = False) -> CoordinatorError:
     message = text = error.details() or "no message"
     reason = next((info.reason for info in _details(error, ErrorInfo) if info.domain == "amends"), "")
     if not reason:
-        reason, message = _classify(error.code(), text, target)
+        reason, message = _classify(error.code(), text, target, secure=secure)
     violations = [each for detail in _details(error, BadRequest) for each in detail.field_violations]
     return _ERROR_TYPES.get(reason, CoordinatorError)(
         prefix + message,
@@ -374,12 +375,12 @@ def _translate(error: grpc.aio.AioRpcError, target: str, prefix: str) -> Coordin
     )
 
 
-def _classify(code: StatusCode, text: str, target: str) -> tuple[str, str]:
+def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tuple[str, str]:
     """Return a reason and a message for a status from gRPC or a proxy. The coordinator's own errors have a reason."""
     http = _HTTP_STATUS.search(text)
     if code is StatusCode.UNAVAILABLE and _NOT_CONNECTED.search(text):
-        if _HANDSHAKE_FAILED.search(text):
-            return "NO_COORDINATOR", f"no coordinator answers at {target}; check the address and both sides' TLS files"
+        if cause := tls_cause(text, secure=secure):
+            return "NO_COORDINATOR", f"no coordinator answers at {target}; {cause}"
         return "NO_COORDINATOR", f"no coordinator answers at {target}; start one with `amends dev` or check the address"
     if code is StatusCode.DEADLINE_EXCEEDED:
         return "NO_ANSWER", f"the coordinator at {target} did not answer in time"

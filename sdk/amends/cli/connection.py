@@ -51,6 +51,9 @@ Coordinator = Annotated[
 credential_options: ContextVar[dict[str, object]] = ContextVar("credential_options")
 """The global options of the running command, as overrides for `Credentials.from_env`."""
 
+RETRIED_REASONS = frozenset({"OVERLOADED", "JWKS_UNAVAILABLE"})
+"""The coordinator is up and changed nothing, so a command retries for `CALL_TIMEOUT_S`."""
+
 SET_ADDRESS = "Set the address with --coordinator or AMENDS_COORDINATOR."
 FIND_EMBEDDED = (
     "Start the application. Then run this on its machine and as its user, with its ledger URL, AMENDS_LEDGER_SCHEMA "
@@ -78,6 +81,7 @@ ADVICE = {
     "SAGA_BUSY": "Nothing was changed; try again.",
     "TOO_MANY_WATCHERS": "Use `amends saga get`, or try again later.",
     "LEDGER_UNAVAILABLE": "Try again when the ledger is available.",
+    "JWKS_UNAVAILABLE": "Try again when the identity provider is available.",
     "STOPPING": "Try again when the coordinator has restarted.",
     "COORDINATOR_FAULT": "See the coordinator's log for details.",
 }
@@ -104,7 +108,7 @@ class Connection(Transport):
                     return
 
     def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
-        return CALL_TIMEOUT_S if error.reason == "OVERLOADED" else super()._retry_limit_s(error)
+        return CALL_TIMEOUT_S if error.reason in RETRIED_REASONS else super()._retry_limit_s(error)
 
     def _error_prefix(self, doing: str) -> str:
         return ""  # the user has just typed the command
@@ -142,7 +146,7 @@ def call(
                 try:
                     return await api.call_once(rpc(api), request, timeout_s=timeout_s)
                 except CoordinatorUnavailableError as error:
-                    limit_s = CALL_TIMEOUT_S if error.reason == "OVERLOADED" else 0.0
+                    limit_s = CALL_TIMEOUT_S if error.reason in RETRIED_REASONS else 0.0
                     # Not NO_ANSWER: the operator should see that the command may have taken effect.
                     if error.reason == "NO_ANSWER" or not await outage.back_off(error, limit_s=limit_s):
                         raise

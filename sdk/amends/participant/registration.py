@@ -2,7 +2,7 @@
 
 A registration is a lease. It is renewed after a third of its duration and after a lost connection, and retried with
 backoff while it fails. The participant keeps serving through every failure except a descriptor conflict, after which no
-call could reach it. Only a change in the coordinator's status code is logged.
+call could reach it. Only a change in the status code or its cause is logged.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import ServiceDescriptor
 
-from amends._channel import AnyCredentials, Backoff, open_channel
+from amends._channel import AnyCredentials, Backoff, open_channel, uses_tls
 from amends._failover import FailoverChannel
 from amends._green_threads import refuse_green_threads
 from amends._poller import hide_spurious_wakeups
+from amends._tls_errors import tls_cause
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.services import files_of, read_servicer
@@ -231,6 +232,7 @@ class Registration:
         self.accepted = asyncio.Event()
         self._failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._request, self._coordinator = request, coordinator
+        self._secure = uses_tls(coordinator, credentials)
         self._name = f"participant {request.name} at {request.instance.address}"
         self._channel = FailoverChannel(
             coordinator, lambda address, options: open_channel(address, credentials, options)
@@ -238,6 +240,7 @@ class Registration:
         self._registry = RegistryServiceStub(self._channel.for_stubs())
         self._disconnected = asyncio.Event()
         self._last_code: grpc.StatusCode | None = None
+        self._last_advice = ""
         self._renewer = self._spawn(self._keep_registered(), "announce")
         self._watcher = self._spawn(self._watch_connection(), "watch")
 
@@ -315,10 +318,18 @@ class Registration:
     def _on_error(self, error: grpc.aio.AioRpcError) -> None:
         if error_reason(error) == "DESCRIPTOR_CONFLICT":
             raise DescriptorConflictError(f"{self._name} cannot register: {error.details()}")
-        if self._last_code is not error.code():
-            cause = f"{error.code().name} {error.details()}; {ADVICE.get(error.code(), '')}"
+        advice = self._advice(error)
+        if (self._last_code, self._last_advice) != (error.code(), advice):
+            cause = f"{error.code().name} {error.details()}; {advice}"
             log.warning("%s is not announced to %s: %sretrying", self._name, self._coordinator, cause)
-        self._last_code = error.code()
+        self._last_code, self._last_advice = error.code(), advice
+
+    def _advice(self, error: grpc.aio.AioRpcError) -> str:
+        if error_reason(error) == "JWKS_UNAVAILABLE":
+            return ""
+        text = error.details() or ""
+        cause = tls_cause(text, secure=self._secure) if "failed to connect" in text else ""
+        return f"{cause}; " if cause else ADVICE.get(error.code(), "")
 
     async def _watch_connection(self) -> None:
         """Trigger an early renewal when the connection drops, since the coordinator may have restarted."""

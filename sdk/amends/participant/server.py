@@ -17,6 +17,7 @@ from typing import Protocol, Self
 import grpc
 
 from amends._channel import AnyCredentials
+from amends._tls import METADATA_OPTIONS
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
 from amends.participant._dispatch.call_stream import CallStreamHandler
@@ -36,6 +37,7 @@ CLEAN_UP_S = 1.0
 SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # A port in use must be an error, not a silent second listener.
     ("grpc.max_receive_message_length", 256 << 20),  # The largest request that a coordinator can build.
+    *METADATA_OPTIONS,
 )
 
 

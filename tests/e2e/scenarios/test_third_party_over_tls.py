@@ -89,7 +89,7 @@ async def test_rotated_ca_and_token_are_used_and_never_leaked(
         request.descriptors.CopyFrom(files_of(charges_pb2.DESCRIPTOR))
         await coordinator.registry.RegisterParticipant(request)
         handle = await coordinator.client.start(charging(), ScenarioInput(), saga_id="s")
-        await once(handle, lambda charge: "is its certificate valid?" in charge.last_error)
+        await once(handle, lambda charge: "TLS handshake failed" in charge.last_error)
         shutil.copy(right.certificate, secrets / "ca.pem")
         await once(handle, lambda charge: "who are you?" in charge.last_error)
         (secrets / "token").write_text(f"{TOKEN}\n")

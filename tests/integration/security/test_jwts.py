@@ -1,18 +1,23 @@
 """JWT verification with keys from a file and from a local HTTP server."""
 
+import asyncio
 import json
 import threading
 import time
+from contextlib import suppress
 from functools import partial
-from http.server import HTTPServer, SimpleHTTPRequestHandler
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from amends.cli.connection import Connection
+from amends.v1.operator_service_pb2 import GetCallerRequest
 from amends_coordinator.auth import jwts
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
-from tests.support.security import ISSUER, Issuer
+from tests.support.security import INPUT, ISSUER, Issuer, store
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.security
 
@@ -60,24 +65,101 @@ async def test_rsa_key_without_alg_beside_unusable_keys(site):
         assert (await verifier(site.settings["jwks"]).verify(jwt.encode(CLAIMS, key, algorithm))).subject == "user-1"
 
 
-async def test_url_keys_rotate_and_survive_a_short_outage(site, monkeypatch):
-    file, old, successor = site.folder / "jwks.json", site.issuer.sign(), Issuer("k2")
-    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site.folder)) as server:
+class Provider(BaseHTTPRequestHandler):
+    """Serves `server.reply`: a status and a body, "hang" or "drop"."""
+
+    def do_GET(self):
+        self.server.fetch_count += 1
+        if (reply := self.server.reply) == "hang":
+            self.server.released.wait(30)
+        elif reply != "drop":
+            self.send_response(reply[0])
+            self.end_headers()
+            self.wfile.write(reply[1].encode())
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def provider(site, monkeypatch):
+    monkeypatch.setattr(jwts, "MIN_REFRESH_S", 0.02)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
+        server.reply, server.released, server.fetch_count = (200, site.issuer.jwks), threading.Event(), 0
+        site.settings["jwks"] = f"http://127.0.0.1:{server.server_port}/jwks.json"
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        try:
-            verify = verifier(f"http://127.0.0.1:{server.server_port}/jwks.json").verify
-            await verify(old)
-            file.write_text(successor.jwks)
-            with pytest.raises(UnauthenticatedError):  # too soon for another fetch
-                await verify(successor.sign())
-            monkeypatch.setattr(jwts, "MIN_REFRESH_S", 0)
-            await verify(successor.sign())
-            file.unlink()
-            with pytest.raises(UnauthenticatedError, match="known key"):
-                await verify(old)
-            assert (await verify(successor.sign())).subject == "user-1"
-            monkeypatch.setattr(jwts, "MAX_KEY_AGE_S", 0)
+        yield server
+        server.released.set()
+        server.shutdown()
+
+
+OUTAGES = {
+    "dropped": "drop",
+    "slow": "hang",
+    "5xx": (503, ""),
+    "html": (200, "<html>"),
+    "nested": (200, "[" * 5_000),
+    "no body": (200, ""),
+    "no keys": (200, '{"keys": []}'),
+}
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+async def test_unknown_key_is_unavailable_only_during_an_outage(site, provider, monkeypatch, outage):
+    verify, successor = verifier(site.settings["jwks"]).verify, Issuer("k2")
+    await verify(site.issuer.sign())
+    with monkeypatch.context() as patch:
+        patch.setattr(jwts, "KEY_WAIT_S", 0.2)
+        provider.reply = OUTAGES[outage]
+        for node in (verify, verifier(site.settings["jwks"]).verify):  # with cached keys, and just started
             with pytest.raises(KeysUnavailableError):
-                await verify(successor.sign())
-        finally:
-            server.shutdown()
+                await node(successor.sign())
+        assert (await verify(site.issuer.sign(sub="cached"))).subject == "cached"
+        with pytest.raises(UnauthenticatedError, match="known key"):
+            await verify(Issuer("k1").sign())
+    provider.reply = (200, successor.jwks)
+    provider.released.set()
+    with suppress(KeysUnavailableError):  # it may share the last failing fetch
+        await verify(successor.sign())
+    await verify(successor.sign())
+    with pytest.raises(UnauthenticatedError, match="known key"):
+        await verify(site.issuer.sign())
+
+
+async def test_key_published_just_after_a_fetch_is_accepted_and_fetches_are_shared(site, provider, monkeypatch):
+    verify, successor = verifier(site.settings["jwks"]).verify, Issuer("k2")
+    await verify(site.issuer.sign())
+    provider.reply = (200, successor.jwks)
+    await asyncio.gather(*(verify(successor.sign(sub=str(number))) for number in range(20)))
+    assert provider.fetch_count == 2
+    provider.reply = (500, "")
+    monkeypatch.setattr(jwts, "MAX_KEY_AGE_S", 0)
+    with pytest.raises(KeysUnavailableError):
+        await verify(successor.sign())
+
+
+async def test_unknown_key_is_unavailable_while_the_file_is_invalid(site):
+    verify = verifier(site.settings["jwks"]).verify
+    (site.folder / "jwks.json").write_text('{"ke')
+    await verify(site.issuer.sign())
+    with pytest.raises(KeysUnavailableError):
+        await verify(Issuer("k2").sign())
+
+
+async def test_sdk_cli_and_registration_retry_until_the_provider_is_back(site, provider):
+    provider.reply = (503, "")
+    site.tokens["vault"] = token = site.issuer.sign()
+
+    async def register():
+        async with site.participant():
+            pass
+
+    async with site.coordinator(), site.client(token) as client:
+        cli = Connection(site.address, site.credentials(token))
+        calls = asyncio.gather(
+            client.start(store, INPUT), cli.call(cli.operator.GetCaller, GetCallerRequest()), register()
+        )
+        await eventually(lambda: provider.fetch_count >= 4, what="the callers have retried")
+        provider.reply = (200, site.issuer.jwks)
+        assert (await calls)[1].name == "jwt:user-1"
+        await cli.close()

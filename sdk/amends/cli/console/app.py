@@ -98,8 +98,8 @@ async def _sign_in(visit: Visit) -> Response:
     token, target = visit.form.get("token", ""), visit.query.get("next", "")
     try:
         Credentials(token=token)  # checks that the token is a valid header value
-    except CredentialsError:
-        token = ""
+    except CredentialsError as error:
+        return visit.render("sign_in", 401, error=f"The console cannot send this token: {error}.")
     if not await visit.authenticate(token):
         return visit.render("sign_in", 401, error="The coordinator did not accept this token. It may have expired.")
     tokens = visit.backend.sessions.tokens
