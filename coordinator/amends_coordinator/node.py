@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from amends._tracing import untraced
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.shared_capacity import SharedCapacity
 from amends_coordinator.calls.tls import Secrets
@@ -31,6 +33,7 @@ from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.security import Security
 from amends_coordinator.system import SystemClock, SystemIds
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.config import sampling_of
 from amends_coordinator.telemetry.event_feed import EventFeed
 from amends_coordinator.telemetry.logs import LogTelemetry
 
@@ -91,6 +94,7 @@ class Coordinator:
             connect_gate_s=settings.connect_gate_s,
             capacity=self._capacity if ledger.shared else None,
             call_streams=settings.call_streams,
+            on_exception=self._logs.handler_raised if isinstance(self._logs, EventFeed) else None,
             secrets=secrets,
             tls=security.participant_tls,
         )
@@ -115,7 +119,7 @@ class Coordinator:
             node=self.node,
         )
         self._api = Api(
-            api_settings(settings, security),
+            replace(api_settings(settings, security), development=on_event is not None),
             runner=self._engine,
             commands=self._engine.commands,
             ledger=ledger,
@@ -163,7 +167,8 @@ class Coordinator:
         for task in background:
             task.add_done_callback(_log_failure)
         try:
-            await self._engine.run()
+            with untraced():  # instrumentation would replace the `traceparent` of each attempt
+                await self._engine.run()
         finally:
             for task in background:
                 task.cancel()
@@ -269,6 +274,7 @@ def _engine_settings(settings: Settings) -> EngineSettings:
 
 
 def api_settings(settings: Settings, security: Security, embedding: Embedding | None = None) -> ApiSettings:
+    telemetry = settings.telemetry()
     return ApiSettings(
         unix_address="" if embedding is None else embedding.api_address,
         host=settings.host,
@@ -282,7 +288,8 @@ def api_settings(settings: Settings, security: Security, embedding: Embedding | 
         saga_limit_bytes=settings.effective_saga_limit_bytes,
         max_running_bytes=settings.max_running_bytes,
         default_response_limit_bytes=settings.default_response_limit_bytes,
-        propagators=frozenset(settings.telemetry().propagators),
+        propagators=frozenset(telemetry.propagators),
+        sampling=sampling_of(telemetry) if telemetry.traces_enabled else None,
     )
 
 

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.participants import CallRequest
 
 STATUS_DETAILS = "grpc-status-details-bin"
+EXCEPTION_TRAILER = "amends-exception-bin"
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_RETRY_DELAY_US = 3_600_000_000
 EPOCH = datetime.fromtimestamp(0, UTC)
@@ -104,7 +105,8 @@ async def send(  # noqa: PLR0913 - keyword-only options
         answer = _error_answer(error, secret)
         if request.barrier.conditional and answer.status_code == "UNIMPLEMENTED":
             return replace(answer, message=clean_text(f"{CONDITIONAL_REFUSED} ({answer.message})"))
-        return answer
+        raised = dict(iter(error.trailing_metadata() or ())).get(EXCEPTION_TRAILER)
+        return replace(answer, exception=raised.decode(errors="replace")) if isinstance(raised, bytes) else answer
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():

@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from itertools import chain
+from secrets import token_hex
 from typing import TYPE_CHECKING, TypeAlias
 
 import grpc
@@ -228,7 +229,9 @@ class CallStream(ClientStream[_Call, pb.CallResult, pb.OpenCallsResponse]):
 def _open_calls(
     channel: grpc.aio.Channel, instance_id: str, *, timeout_s: float | None = None
 ) -> grpc.aio.StreamStreamCall[pb.OpenCallsRequest, pb.OpenCallsResponse]:
-    return CallStreamServiceStub(channel).OpenCalls(metadata=((CALL_STREAM_HEADER, instance_id),), timeout=timeout_s)
+    """Open a stream. Its unsampled trace context keeps proxies and instrumentation from giving it a server span."""
+    metadata = ((CALL_STREAM_HEADER, instance_id), ("traceparent", f"00-{token_hex(16)}-{token_hex(8)}-00"))
+    return CallStreamServiceStub(channel).OpenCalls(metadata=metadata, timeout=timeout_s)
 
 
 def _encode_headers(metadata: Sequence[tuple[str, str]]) -> str | None:

@@ -18,7 +18,7 @@ from amends_coordinator.definitions.errors import listing
 from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from amends._tls import TlsMaterial, WatchedFiles
     from amends_coordinator.ports.clock import Clock
@@ -38,6 +38,7 @@ class UnaryParticipants:
         secrets: certificates and tokens for static participants.
         capacity: limits concurrent calls. By default this node uses all of it.
         call_streams: whether calls to SDK participants may be batched on streams.
+        on_exception: receives a call and its `Answer.exception`, if it has one.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only dependencies
@@ -52,8 +53,9 @@ class UnaryParticipants:
         tls: WatchedFiles[TlsMaterial] | None = None,
         capacity: Capacity | None = None,
         call_streams: bool = True,
+        on_exception: Callable[[CallRequest, str], None] | None = None,
     ) -> None:
-        self._call_streams = call_streams
+        self._call_streams, self._on_exception = call_streams, on_exception
         self._directory = directory
         self._clock = clock
         self._ledger_name = ledger_name
@@ -112,6 +114,8 @@ class UnaryParticipants:
             )
         finally:
             self._capacity.release(slot.instance)
+        if answer.exception and self._on_exception is not None:
+            self._on_exception(request, answer.exception)
         return _received_by(receivers, answer)
 
     def withdraw(self, key: IdempotencyKey) -> None:

@@ -10,11 +10,14 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.states import SagaState
+
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Direction
 
+EXPORTED_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
 SAMPLED = 1
 _RANGE = 1 << 64
 
@@ -29,6 +32,27 @@ class Trace:
     trace_id: str
     parent_span_id: str
     sampled: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sampling:
+    """Decides which sagas are exported. `keep_failed` and `slow_s` add sagas that are not sampled."""
+
+    ratio: float
+    parent_based: bool
+    keep_failed: bool
+    slow_s: float
+
+    def exported_trace(self, saga: Saga) -> Trace | None:
+        """Return the saga's trace if it is sampled, or has been exported for another reason."""
+        trace = trace_of(saga, ratio=self.ratio, parent_based=self.parent_based)
+        if trace.sampled:
+            return trace
+        is_repaired = saga.state is SagaState.COMPENSATING and any(each.closed_time for each in saga.dead_letters)
+        if saga.state not in EXPORTED_STATES and not is_repaired:
+            return None
+        is_slow = (saga.ended_time or saga.updated_time) - saga.created_time >= self.slow_s * 1e6
+        return trace if is_slow or (self.keep_failed and saga.state is not SagaState.COMMITTED) else None
 
 
 def trace_of(saga: Saga, *, ratio: float, parent_based: bool = True) -> Trace:

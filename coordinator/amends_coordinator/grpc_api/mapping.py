@@ -355,6 +355,7 @@ def letter_group_message(group: LetterGroup) -> operator_service_pb2.DeadLetterG
         last_status_code=group.last_code,
         dead_letter_count=group.count,
         oldest_open_time=_time(group.oldest_time),
+        newest_open_time=_time(group.newest_time),
         participant=group.participant,
         step=group.step,
         definition_name=group.definition_name,

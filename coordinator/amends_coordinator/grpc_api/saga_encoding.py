@@ -92,8 +92,11 @@ def _letter_bytes(saga: Saga) -> int:
 class SagaEncoder:
     """Serializes one version of a saga as the current caller may see it."""
 
-    def __init__(self, stored: StoredSaga, definition: CompiledDefinition, *, ledger_name: str) -> None:
+    def __init__(
+        self, stored: StoredSaga, definition: CompiledDefinition, *, ledger_name: str, trace_id: str = ""
+    ) -> None:
         self._stored, self._definition, self._ledger_name = stored, definition, ledger_name
+        self._trace_id = trace_id
 
     def encode(
         self, limit_bytes: int, *, payload_limit_bytes: int, keeps_responses: bool = False, rest: bytes = b""
@@ -137,6 +140,7 @@ class SagaEncoder:
             if len(stored.saga.output or b"") > CHUNK_BYTES:
                 stored, name = replace(stored, saga=replace(stored.saga, output=None)), "output"
             part = saga_with_dead_letters(stored, self._definition)
+            part.trace_id = self._trace_id
         else:
             if len(intent.request) > CHUNK_BYTES:
                 intent, name = replace(intent, request=b""), f"{intent.step}/{intent.direction.lower()}/request"

@@ -15,6 +15,7 @@ from google.protobuf import empty_pb2, field_mask_pb2, struct_pb2, wrappers_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # has stubs, but no py.typed
 
 from amends._tls import METADATA_OPTIONS
+from amends._tracing import untraced
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
 from amends_coordinator.grpc_api.access import AccessControl, AccessRules
 from amends_coordinator.grpc_api.errors import status_of, to_status
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import ServiceDescriptor
 
+    from amends_coordinator.core.tracing import Sampling
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.engine.registry.static_participants import StaticParticipants
@@ -95,6 +97,8 @@ class ApiSettings:
     default_response_limit_bytes: int | None = None
     propagators: frozenset[str] = PROPAGATORS
     unix_address: str = ""
+    sampling: Sampling | None = None
+    development: bool = False
     health_port: int = 0
     shares_ports: bool = False
     credentials: grpc.ServerCredentials | None = None
@@ -138,6 +142,8 @@ class Api:
             large_requests=boundary.large_requests,
             default_response_limit_bytes=settings.default_response_limit_bytes,
             propagators=settings.propagators,
+            sampling=settings.sampling,
+            development=settings.development,
         )
         names = [service.full_name for service in PUBLIC_SERVICES]
         types = KnownTypes(own_files(SERVED_FILES), registry=registry, ledger=ledger)
@@ -191,7 +197,8 @@ class ApiServer(grpc.GenericRpcHandler):
         if self._needs_start:
             self._needs_start = False
             for server in (self._server, *self._probes):
-                await server.start()
+                with untraced():  # handlers, and the drivers that they start, inherit this context
+                    await server.start()
 
     async def stop(self, grace_s: float) -> None:
         """Refuse new requests, wait up to `grace_s` for those in flight, then close the port. Idempotent."""
@@ -296,6 +303,8 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     large_requests: RequestBudget | None = None,
     default_response_limit_bytes: int | None = None,
     propagators: frozenset[str] = PROPAGATORS,
+    sampling: Sampling | None = None,
+    development: bool = False,
     admit: Admit | None = None,
 ) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
@@ -316,6 +325,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         ledger_name=ledger_name,
         saga_limit_bytes=saga_limit_bytes,
         unstated_limit_bytes=boundary.unstated_limit_bytes,
+        sampling=sampling,
     )
     client_driven = ClientDrivenService(
         reader=reader,
@@ -341,7 +351,9 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     operators = OperatorService(
         commands=commands, ledger=ledger, definitions=definitions, payload_limit_bytes=payload_limit_bytes
     )
-    participants = RegistryService(registry=registry, statics=statics, payload_limit_bytes=payload_limit_bytes)
+    participants = RegistryService(
+        registry=registry, statics=statics, payload_limit_bytes=payload_limit_bytes, development=development
+    )
     servicers = (sagas, participants, operators)
     public = [
         service_handler(service, servicer, boundary)

@@ -22,6 +22,7 @@ def merge_groups(parts: Iterable[LetterGroup], *, detailed: bool) -> list[Letter
             group = replace(part, participant="", step="", definition_name="")
         key = (group.method, group.reason, group.last_code, group.participant, group.step, group.definition_name)
         if seen := groups.get(key):
-            group = replace(group, count=seen.count + group.count, oldest_time=min(seen.oldest_time, group.oldest_time))
+            oldest, newest = min(seen.oldest_time, group.oldest_time), max(seen.newest_time, group.newest_time)
+            group = replace(group, count=seen.count + group.count, oldest_time=oldest, newest_time=newest)
         groups[key] = group
     return [groups[key] for key in sorted(groups, key=lambda key: (-groups[key].count, key))]

@@ -12,6 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.tracing import Sampling
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
@@ -31,6 +33,12 @@ class OtlpTarget:
     gzip: bool
     insecure: bool
     timeout_s: float
+
+
+def sampling_of(config: TelemetryConfig) -> Sampling:
+    return Sampling(
+        ratio=config.ratio, parent_based=config.parent_based, keep_failed=config.keep_failed, slow_s=config.slow_s
+    )
 
 
 class TelemetryConfig:

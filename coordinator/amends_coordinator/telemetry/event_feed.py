@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import InstanceRow
+    from amends_coordinator.ports.participants import CallRequest
 
 
 @dataclass(slots=True)
@@ -41,6 +42,11 @@ class EventFeed(LogTelemetry):
         self._clock = clock
         self._instances: dict[tuple[str, str], _Instance] = {}
         self._waiting: dict[str, set[tuple[StepName, Direction]]] = {}
+        self._exceptions: dict[str, dict[tuple[StepName, Direction], str]] = {}
+
+    def handler_raised(self, request: CallRequest, exception: str) -> None:
+        """Keep the description of an exception for the call's next `CallEnded`."""
+        self._exceptions.setdefault(request.saga_id, {})[request.step, request.direction] = exception
 
     def saga_started(self, saga: Saga) -> None:
         self._emit(SagaStarted(saga_id=saga.id, definition=saga.plan.name))
@@ -61,6 +67,7 @@ class EventFeed(LogTelemetry):
         )
         if saga.state.ended:
             self._waiting.pop(saga.id, None)
+            self._exceptions.pop(saga.id, None)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
         attempts = intent.attempts
@@ -85,6 +92,7 @@ class EventFeed(LogTelemetry):
                 status_code=intent.last_code,
                 error=intent.last_error,
                 in_doubt=intent.unsettled,
+                exception=self._exceptions.get(saga.id, {}).pop(intent.key, ""),
                 retry_in_us=None if intent.next_attempt_time is None else intent.next_attempt_time - self._clock.now(),
             )
         )
@@ -180,7 +188,8 @@ class CallEnded:
     """An attempt ended, or a call's state changed.
 
     `outcome` belongs to the latest attempt, if any. `in_doubt` means that an attempt's result is still unknown.
-    `retry_in_us` is the delay before the retry, if there is one.
+    `retry_in_us` is the delay before the retry, if there is one. `exception` has the message and the innermost frames
+    of the handler's exception, one per line.
     """
 
     saga_id: str
@@ -195,6 +204,7 @@ class CallEnded:
     error: str
     in_doubt: bool
     retry_in_us: int | None
+    exception: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

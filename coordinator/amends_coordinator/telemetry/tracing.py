@@ -14,6 +14,7 @@ when it is first blocked and when it ends. In between, each repaired call is exp
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from contextlib import suppress
 from hashlib import blake2b
@@ -23,14 +24,17 @@ from cachetools import LRUCache
 from opentelemetry.attributes import BoundedAttributes
 from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
+from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
 
-from amends_coordinator.core.model.ids import Instant, declared_name
+from amends._tracing import EXCEPTION_EVENT, EXCEPTION_TYPE
+from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.ids import Instant, StepName, declared_name
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
-from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
+from amends_coordinator.core.tracing import EXPORTED_STATES, SAMPLED, attempt_span_id, saga_span_id
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.config import sampling_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -38,18 +42,21 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import SpanProcessor
 
-    from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+    from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.core.tracing import Trace
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.telemetry.config import TelemetryConfig
 
 SCOPE = InstrumentationScope("amends_coordinator")
-EXPORTED_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
 TEXT_LIMIT = 1_024
 FEW_DEAD_LETTERS = 16
 REMEMBERED_SAGAS = 1_000
 REPLAY_WINDOW_US = 15_000_000  # longer than a heartbeat interval, a batch delay and an export timeout together
 REPLAY_PAGES = 100  # of 100 sagas each; older sagas in the window are not replayed
+
+_HANDLER_EXCEPTION = re.compile(r".* raised (\w+); see the participant's log$")
+_EFFECT_EXCEPTION = re.compile(r"(\w+)(: |$)")
 
 _Attributes: TypeAlias = dict[str, str | int | bool]
 
@@ -75,7 +82,7 @@ class SagaTraces:
     """Samples sagas and passes their spans to a span processor."""
 
     def __init__(self, processor: SpanProcessor, *, resource: Resource, config: TelemetryConfig) -> None:
-        self._processor, self._resource, self._config = processor, resource, config
+        self._processor, self._resource, self._sampling = processor, resource, sampling_of(config)
         self._limits = SpanLimits()
         self._blocked: LRUCache[SagaId, None] = LRUCache(REMEMBERED_SAGAS)
         """Sagas with many dead letters that were exported as COMPENSATION_FAILED."""
@@ -119,10 +126,8 @@ class SagaTraces:
                     return
 
     def _export(self, saga: Saga, spans: Iterable[_SpanData]) -> None:
-        config, limits = self._config, self._limits
-        trace = trace_of(saga, ratio=config.ratio, parent_based=config.parent_based)
-        slow = (saga.ended_time or saga.updated_time) - saga.created_time >= config.slow_s * 1e6
-        if not (trace.sampled or slow or (config.keep_failed and saga.state is not SagaState.COMMITTED)):
+        trace, limits = self._sampling.exported_trace(saga), self._limits
+        if trace is None:
             return
         root_id, state = saga_span_id(saga), TraceState.from_header([saga.tracestate])
 
@@ -139,10 +144,16 @@ class SagaTraces:
 
         for span in spans:
             parent_id = trace.parent_span_id if span.span_id == root_id else root_id
+            parent, links = context(parent_id) if parent_id else None, list[Link]()
+            if (caller := _caller(saga, span)) is not None:
+                links.append(Link(caller))
+                if _is_parent(caller, span, trace):
+                    parent = caller
             readable = ReadableSpan(
                 name=span.name,
                 context=context(span.span_id),
-                parent=context(parent_id) if parent_id else None,
+                parent=parent,
+                links=links,
                 resource=self._resource,
                 attributes=BoundedAttributes(
                     limits.max_span_attributes, span.attributes, max_value_len=limits.max_span_attribute_length
@@ -155,6 +166,23 @@ class SagaTraces:
                 end_time=max(span.start_time, span.end_time) * 1_000,  # the clock may have been set back
             )
             self._processor.on_end(readable)
+
+
+def _caller(saga: Saga, span: _SpanData) -> SpanContext | None:
+    """Return the span in which a client added the step of `span`, if there was one."""
+    step = span.attributes.get(names.TRACE_STEP)
+    added = saga.plan.added.get(StepName(str(step))) if step and isinstance(saga.plan, ClientPlan) else None
+    if added is None or not added.traceparent:
+        return None
+    _, trace_id, span_id, flags = added.traceparent.split("-")
+    return SpanContext(int(trace_id, 16), int(span_id, 16), True, TraceFlags(int(flags, 16) & SAMPLED))
+
+
+def _is_parent(caller: SpanContext, span: _SpanData, trace: Trace) -> bool:
+    """An action nests under its caller, unless that span is in another trace, unrecorded or the saga's own parent."""
+    is_action = span.attributes.get(names.TRACE_DIRECTION) == Direction.ACTION.value.lower()
+    is_recorded = caller.trace_flags.sampled and caller.trace_id == int(trace.trace_id, 16)
+    return is_action and is_recorded and f"{caller.span_id:016x}" != trace.parent_span_id
 
 
 def _all_spans(saga: Saga) -> Iterator[_SpanData]:
@@ -282,6 +310,9 @@ def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, wa
             error = attributes[names.ERROR_TYPE] = attempt.status_code or outcome.value.lower()
             message = intent.last_error if final and attempt is intent.attempts[-1] else errors.get(end_time, "")
         events = [_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]})] if message else []
+        raised = (_EFFECT_EXCEPTION if intent.by_client else _HANDLER_EXCEPTION).match(message)
+        if raised and outcome is Outcome.UNKNOWN:  # the process that raised it may have no OpenTelemetry SDK
+            events.append(_Event(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
         name, kind = intent.method, SpanKind.CLIENT
         if intent.by_client:

@@ -37,6 +37,7 @@ class Span:
     attributes: Mapping[str, str | int | bool]
     events: tuple[str, ...]
     trace_state: str
+    linked_ids: tuple[str, ...] = ()
 
     def __getitem__(self, attribute: str) -> str | int | bool:
         return self.attributes[attribute]
@@ -98,6 +99,7 @@ def _span(service: str, span: OtlpSpan) -> Span:
         attributes=attributes_of(span.attributes),
         events=tuple(event.name for event in span.events),
         trace_state=span.trace_state,
+        linked_ids=tuple(link.span_id.hex() for link in span.links),
     )
 
 

@@ -11,6 +11,7 @@ from typing import Any, Generic, NoReturn, TypeVar, cast
 from uuid import uuid4
 
 import grpc
+from opentelemetry import trace
 
 from amends._client.arguments import pack
 from amends._client.handle import action_intent, unpack
@@ -18,6 +19,7 @@ from amends._client.session import Session
 from amends._client.step_requests import Prepared
 from amends._definition.payloads import to_message
 from amends._formats import escape
+from amends._tracing import record_exception, wants_exception_details
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,
@@ -175,6 +177,8 @@ class Effects:
         """Report an effect whose block raised. Only a rejection that does not hold is replaced by another error."""
         if report.outcome_unknown:
             report.error_message = describe(error)
+            step = {"amends.saga.id": self._session.saga_id, "amends.step": report.step}
+            record_exception(trace.get_current_span(), error, details=wants_exception_details(), attributes=step)
         in_doubt = _is_rejection(report) and isinstance(error, Exception) and not is_only_attempt
         sending = self._session.spawn(self._send(report))
         try:

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 
 from amends._formats import cut
+from amends._tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Intent, Saga
 
@@ -54,7 +55,8 @@ class Notices:
         """Check periodically, while the `with` block runs, whether the saga is blocked."""
         loop = asyncio.get_running_loop()
         if self._timer is None:  # all waits share one timer, because most end before it fires
-            self._timer = loop.call_later(FIRST_CHECK_S, self._tick)
+            with untraced():
+                self._timer = loop.call_later(FIRST_CHECK_S, self._tick)
         return _Wait(self._waits, saga_id, loop.time())
 
     def close(self) -> None:

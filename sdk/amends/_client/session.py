@@ -14,6 +14,7 @@ from amends._client.arguments import trace_headers
 from amends._client.handle import LONG_POLL_S, failure_of
 from amends._client.starts import DrivenAttempt
 from amends._client.transport import PROBE_WAIT_S, Outage, Request, Response, Transport
+from amends._tracing import untraced
 from amends.errors import (
     ClientClosedError,
     CoordinatorError,
@@ -160,7 +161,8 @@ class Session:
 
     def _start_heartbeat(self) -> None:
         beat = self._beat(self.idle_s / HEARTBEATS_PER_TIMEOUT)
-        self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
+        with untraced():
+            self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
 
     async def _beat(self, interval_s: float) -> None:
         transport, request = self.transport, KeepSagaAliveRequest(saga_id=self.saga_id, driver=self._driver)

@@ -23,6 +23,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import status_pb2  # type: ignore[import-untyped]  # it ships no stubs
 
 from amends._batching import SILENCE_S, STATUS_CODES, ClientStream, DescriptorSet, StreamEndedError
+from amends._tracing import untraced
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1 import saga_service_pb2 as api
@@ -183,7 +184,8 @@ class StartBatcher:
             self._stream, self._reopen_at_s = None, now() + REOPEN_DELAY_S  # a token may change with every call
         is_needed = self._next is None and (self._stream is None or self._stream.is_half_full)
         if is_needed and len(self._streams) < MAX_STREAMS and now() >= self._reopen_at_s:
-            self._next = StartStream(StartServiceStub(self._channel), identity, ended=self._ended)
+            with untraced():  # the stream outlives this request, and carries others
+                self._next = StartStream(StartServiceStub(self._channel), identity, ended=self._ended)
             self._streams.add(self._next)
         return self._stream if self.is_streaming else None
 

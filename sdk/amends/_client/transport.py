@@ -27,6 +27,7 @@ from amends._client.starts import DETAILS, DrivenAttempt, StartBatcher, allows_b
 from amends._credentials import Credentials
 from amends._failover import FailoverChannel
 from amends._tls_errors import tls_cause
+from amends._tracing import untraced
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
@@ -248,7 +249,8 @@ class Transport:
         """Make one attempt of a server-streaming call. The caller must close the generator."""
         if self._closed:
             raise _closed_error(doing)
-        call = rpc(request, metadata=self._metadata)
+        with untraced():  # a watch can last for days
+            call = rpc(request, metadata=self._metadata)
         self._streams.add(call)
         try:
             while (response := await self._attempt(call.read, doing)) is not grpc.aio.EOF:

@@ -10,6 +10,7 @@ import threading
 import uuid
 from typing import TYPE_CHECKING
 
+from amends._tracing import outside_trace
 from amends.outbox import statements
 from amends.outbox.database import Database
 from amends.outbox.errors import OutboxUseError
@@ -98,7 +99,8 @@ class Relay:
         self._wake()
 
     async def __aenter__(self) -> Self:
-        self._task = asyncio.create_task(self.run(), name="amends-outbox-relay")
+        with outside_trace():  # the relay outlives the request that starts it
+            self._task = asyncio.create_task(self.run(), name="amends-outbox-relay")
         self._task.add_done_callback(_log_crash)
         return self
 

@@ -21,13 +21,15 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import ServiceDescriptor
 
-from amends._channel import AnyCredentials, Backoff, open_channel, uses_tls
+from amends._channel import AnyCredentials, Backoff, is_local, open_channel, uses_tls
 from amends._failover import FailoverChannel
 from amends._green_threads import refuse_green_threads
 from amends._poller import hide_spurious_wakeups
 from amends._tls_errors import tls_cause
+from amends._tracing import untraced
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
+from amends.participant._dispatch.exception_reports import DEV_INSTANCES
 from amends.participant._dispatch.services import files_of, read_servicer
 from amends.participant._wire import CHECKED_SUFFIX, error_reason
 from amends.participant.errors import DescriptorConflictError, InvalidParticipantError, NotStartedError
@@ -262,6 +264,7 @@ class Registration:
 
     async def deregister(self) -> None:
         """Try once to remove the instance, then close the channel."""
+        DEV_INSTANCES.pop(self.instance_id, None)
         request = DeregisterParticipantRequest(name=self._request.name, instance_id=self.instance_id)
         try:
             # The outer timeout covers what a deadline does not, such as a call that waits for its channel.
@@ -288,7 +291,7 @@ class Registration:
                 log.warning("%s is not announced: %s; retrying", self._name, error)
                 await asyncio.sleep(backoff.next_s())
                 continue
-            self._on_accepted()
+            self._on_accepted(development=response.development)
             lease_s = response.lease_timeout.ToTimedelta().total_seconds() or DEFAULT_LEASE_S
             backoff = Backoff()
             with contextlib.suppress(TimeoutError):
@@ -303,11 +306,16 @@ class Registration:
             self._watcher = self._spawn(self._watch_connection(), "watch")
 
     def _spawn(self, work: Coroutine[Any, Any, None], job: str) -> asyncio.Task[None]:
-        task = asyncio.create_task(work, name=f"amends-{self._request.name}-{job}")
+        with untraced():
+            task = asyncio.create_task(work, name=f"amends-{self._request.name}-{job}")
         task.add_done_callback(self._on_task_done)
         return task
 
-    def _on_accepted(self) -> None:
+    def _on_accepted(self, *, development: bool) -> None:
+        if development and is_local(self._coordinator):
+            DEV_INSTANCES[self.instance_id] = self._request.name
+        else:
+            DEV_INSTANCES.pop(self.instance_id, None)
         if self._last_code is not grpc.StatusCode.OK:
             # A recovery has the same level as the failure before it, so that a log shows both or neither.
             level = logging.INFO if self._last_code is None else logging.WARNING

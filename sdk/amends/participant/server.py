@@ -18,6 +18,7 @@ import grpc
 
 from amends._channel import AnyCredentials
 from amends._tls import METADATA_OPTIONS
+from amends._tracing import outside_trace
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
 from amends.participant._dispatch.call_stream import CallStreamHandler
@@ -89,6 +90,8 @@ class ParticipantServer:
         credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
         server_credentials: Serves TLS, for example with `Credentials.for_server()`. None means plaintext.
         call_streams: Whether a coordinator may batch its calls on a stream. Turn it off if a proxy must see each call.
+        exception_details: Whether spans get the message and stack of a handler's exception, which may hold secrets.
+            They always get its type. Defaults to `AMENDS_EXCEPTION_DETAILS`, or False.
 
     Raises:
         InvalidParticipantError: An argument is invalid.
@@ -109,6 +112,7 @@ class ParticipantServer:
         credentials: AnyCredentials = None,
         server_credentials: grpc.ServerCredentials | None = None,
         call_streams: bool = True,
+        exception_details: bool | None = None,
     ) -> None:
         arguments.check_name_and_coordinator(name, coordinator)
         arguments.check_hosts(host, advertise)
@@ -125,7 +129,9 @@ class ParticipantServer:
         self._interceptors = arguments.items(interceptors)
         _check_interceptors(self._interceptors)
         arguments.check_type("call_streams", call_streams, bool)
-        self._call_streams = call_streams
+        if exception_details is not None:
+            arguments.check_type("exception_details", exception_details, bool)
+        self._call_streams, self._exception_details = call_streams, exception_details
         self._services: dict[str, ServedService] = {}
         self._running: _Running | None = None
         self._lifecycle_lock = asyncio.Lock()
@@ -222,16 +228,19 @@ class ParticipantServer:
 
     async def _start(self) -> _Running:
         in_flight, health = CallsInFlight(), Health(self._services)
-        calls = StepCalls(self._name, capacity=self._capacity, in_flight=in_flight)
+        details = self._exception_details
+        calls = StepCalls(self._name, capacity=self._capacity, in_flight=in_flight, exception_details=details)
         threads = HandlerThreads(self._threads)
-        interceptors = (ErrorMaskingInterceptor(self._name), *self._interceptors) if self._interceptors else ()
+        masking = ErrorMaskingInterceptor(self._name, exception_details=details)
+        interceptors = (masking, *self._interceptors) if self._interceptors else ()
         served = ServedCalls(calls, services=self._services.values(), threads=threads)
         streams = CallStreamHandler(served.service, interceptors, lambda: calls.streaming_instance_id)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=(streams, *interceptors) if interceptors else ())
         server.add_generic_rpc_handlers((served, streams))
         health.add_to(server)
         port = self._listen(server)
-        await server.start()
+        with outside_trace():  # every handler inherits this context
+            await server.start()
         request = RegisterParticipantRequest(
             name=self._name,
             services=tuple(self._services),

@@ -40,6 +40,7 @@ class ListDeadLettersRequest(_message.Message):
     DEFINITION_NAME_FIELD_NUMBER: _builtins.int
     LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
     DETAILED_GROUPS_FIELD_NUMBER: _builtins.int
+    WITHOUT_METHOD_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """Filter by saga id. Optional."""
     page_size: _builtins.int
@@ -60,6 +61,8 @@ class ListDeadLettersRequest(_message.Message):
     """Filter by the name of the last gRPC status code. If set to "", it matches dead letters that have none."""
     detailed_groups: _builtins.bool
     """Whether to split `groups` by participant, step and definition too."""
+    without_method: _builtins.bool
+    """Whether to match only dead letters without a method: those of whole sagas and of client effects."""
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_saga_pb2.DeadLetter.Reason.ValueType]:
         """Filter by any of these reasons. Optional."""
@@ -78,10 +81,11 @@ class ListDeadLettersRequest(_message.Message):
         definition_name: _builtins.str | None = ...,
         last_status_code: _builtins.str | None = ...,
         detailed_groups: _builtins.bool = ...,
+        without_method: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "definition_name", b"definition_name", "last_status_code", b"last_status_code", "participant", b"participant", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "closed_too", b"closed_too", "definition_name", b"definition_name", "detailed_groups", b"detailed_groups", "last_status_code", b"last_status_code", "method", b"method", "page_size", b"page_size", "page_token", b"page_token", "participant", b"participant", "reasons", b"reasons", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "closed_too", b"closed_too", "definition_name", b"definition_name", "detailed_groups", b"detailed_groups", "last_status_code", b"last_status_code", "method", b"method", "page_size", b"page_size", "page_token", b"page_token", "participant", b"participant", "reasons", b"reasons", "saga_id", b"saga_id", "step", b"step", "without_method", b"without_method"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__definition_name: _TypeAlias = _typing.Literal["definition_name"]  # noqa: Y015
     _WhichOneofArgType__definition_name: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name"]  # noqa: Y015
@@ -150,6 +154,7 @@ class DeadLetterGroup(_message.Message):
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     DEFINITION_NAME_FIELD_NUMBER: _builtins.int
+    NEWEST_OPEN_TIME_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """The parked call's method, "package.Service/Method". Empty for saga-level dead letters."""
     reason: _saga_pb2.DeadLetter.Reason.ValueType
@@ -168,6 +173,10 @@ class DeadLetterGroup(_message.Message):
     def oldest_open_time(self) -> _timestamp_pb2.Timestamp:
         """When the oldest of them was opened."""
 
+    @_builtins.property
+    def newest_open_time(self) -> _timestamp_pb2.Timestamp:
+        """When the newest of them was opened."""
+
     def __init__(
         self,
         *,
@@ -179,10 +188,11 @@ class DeadLetterGroup(_message.Message):
         participant: _builtins.str = ...,
         step: _builtins.str = ...,
         definition_name: _builtins.str = ...,
+        newest_open_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_open_time", b"oldest_open_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["newest_open_time", b"newest_open_time", "oldest_open_time", b"oldest_open_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letter_count", b"dead_letter_count", "definition_name", b"definition_name", "last_status_code", b"last_status_code", "method", b"method", "oldest_open_time", b"oldest_open_time", "participant", b"participant", "reason", b"reason", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letter_count", b"dead_letter_count", "definition_name", b"definition_name", "last_status_code", b"last_status_code", "method", b"method", "newest_open_time", b"newest_open_time", "oldest_open_time", b"oldest_open_time", "participant", b"participant", "reason", b"reason", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -270,6 +270,11 @@ class RegisterParticipantResponse(_message.Message):
 
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     LEASE_TIMEOUT_FIELD_NUMBER: _builtins.int
+    DEVELOPMENT_FIELD_NUMBER: _builtins.int
+    development: _builtins.bool
+    """Whether the coordinator is `amends dev`. It prints the `amends-exception-bin` trailer of a failed call, which
+    describes the handler's exception in UTF-8 lines. No coordinator stores that trailer.
+    """
     @_builtins.property
     def participant(self) -> Global___Participant:
         """The participant after registration."""
@@ -283,10 +288,11 @@ class RegisterParticipantResponse(_message.Message):
         *,
         participant: Global___Participant | None = ...,
         lease_timeout: _duration_pb2.Duration | None = ...,
+        development: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease_timeout", b"lease_timeout", "participant", b"participant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_timeout", b"lease_timeout", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["development", b"development", "lease_timeout", b"lease_timeout", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -250,6 +250,7 @@ class Saga(_message.Message):
     PAUSE_TIME_FIELD_NUMBER: _builtins.int
     OMITTED_INTENT_COUNT_FIELD_NUMBER: _builtins.int
     SLEEP_END_TIME_FIELD_NUMBER: _builtins.int
+    TRACE_ID_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -293,6 +294,10 @@ class Saga(_message.Message):
     omitted_intent_count: _builtins.int
     """Number of oldest intents left out because they exceed the client's size limit even without their payloads. A client
     that states a higher limit gets all of them.
+    """
+    trace_id: _builtins.str
+    """The id of the saga's trace, in hexadecimal, if the coordinator's settings export it. An unsampled saga gets one
+    only if it is exported for being slow or failed. Set only by `GetSaga` and `WatchSaga`.
     """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
@@ -405,10 +410,11 @@ class Saga(_message.Message):
         pause_time: _timestamp_pb2.Timestamp | None = ...,
         omitted_intent_count: _builtins.int = ...,
         sleep_end_time: _timestamp_pb2.Timestamp | None = ...,
+        trace_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,16 +10,19 @@ from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import grpc
 import pytest
 from typer.testing import CliRunner
 
 from amends import CompensationFailed, ParticipantServer, Retry, SagaClient
 from amends.cli.app import app
 from amends.cli.commands.node import dev_ledger
-from scenario.v1.scenario_pb2 import ScenarioInput
+from amends.v1.saga_service_pb2 import GetSagaRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
 from tests.support.processes import spawn
 from tests.support.scenarios.journal import Journal
-from tests.support.scenarios.sagas import steps
+from tests.support.scenarios.sagas import QUICK, steps
 from tests.support.scenarios.steps import ScriptedSteps
 from tests.support.waiting import eventually, eventually_blocking
 
@@ -118,6 +121,27 @@ async def test_events_are_printed(tmp_path: Path) -> None:
     assert "pay: the script says no [SCRIPTED]" in shown.text
     assert "amends deadletter resolve t-1/hold/compensation/1 RESOLUTION --reason" in shown.text
     assert "where RESOLUTION is happened or undone-by-hand" in shown.text
+
+
+@pytest.mark.slow
+@pytest.mark.telemetry
+async def test_handler_exception_is_printed_once_and_not_stored(tmp_path: Path) -> None:
+    class Broken(ScriptedSteps):
+        async def Do(self, request: DoRequest, context: object) -> DoResponse:
+            raise KeyError("card 4242\x1b[31m")
+
+    with dev(tmp_path, "--no-console") as shown:
+        address = await shown.address()
+        server = ParticipantServer("steps", coordinator=address)
+        server.add(Broken(Journal(tmp_path / "journal.jsonl"), tmp_path / "script.json"))
+        async with server, SagaClient(address) as client, grpc.aio.insecure_channel(address) as channel:
+            await client.start(steps("hold", retry=QUICK), ScenarioInput(), saga_id="t-1")
+            await shown.wait_for_output("attempt 3  same error")
+            stored = await SagaServiceStub(channel).GetSaga(GetSagaRequest(saga_id="t-1"))
+    assert shown.text.count("    KeyError: 'card 4242") == 1
+    assert f"    at {__file__}:" in shown.text
+    assert "KeyError" in str(stored)
+    assert "card 4242" not in str(stored)
 
 
 @pytest.mark.slow

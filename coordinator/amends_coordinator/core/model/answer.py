@@ -43,6 +43,7 @@ class Answer:
         metadata: The participant's `ErrorInfo.metadata`.
         instances: Short ids of the instances that may have received the call. Empty for a static participant.
         row_withheld: An older barrier may have run this compensation without the action's stored response.
+        exception: The handler's exception, which a participant describes only to `amends dev`. It is never stored.
     """
 
     outcome: Outcome
@@ -58,6 +59,7 @@ class Answer:
     unguarded: bool = field(default=False, compare=False)
     instances: tuple[str, ...] = field(default=(), compare=False)
     row_withheld: bool = field(default=False, compare=False)
+    exception: str = field(default="", compare=False, repr=False)
 
 
 def classify(status_code: str, trailers: Mapping[str, str | bytes], *, parses: bool) -> Outcome:

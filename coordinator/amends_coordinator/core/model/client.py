@@ -71,6 +71,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
         settled: The steps that settled since the previous step was added. This step and all later ones depend on them,
             so the dependencies of n steps take n names.
         request: The literal fields of the action's request. The next two attributes are those of the other calls.
+        traceparent: The trace context of the request that added the step.
     """
 
     name: StepName
@@ -82,6 +83,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
     request: bytes = b""
     compensation_request: bytes = b""
     lookup_request: bytes = b""
+    traceparent: str = ""
 
     @property
     def template_step(self) -> StepName:

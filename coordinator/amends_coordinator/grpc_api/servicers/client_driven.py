@@ -78,6 +78,7 @@ class Batched(NamedTuple):
 
 
 Origin: TypeAlias = "Context | Batched"
+_StepRequest: TypeAlias = pb.ExecuteStepRequest | pb.AnnounceStepRequest | pb.CommitSagaRequest
 
 
 class TemplateCache:
@@ -219,7 +220,7 @@ class ClientDrivenService:
         step.name, step.action.method = name, request.method
         step.action.request.literals.CopyFrom(request.request)
         role = StepRole.ON_COMPENSATED if request.on_compensated else StepRole.CALL
-        added = list(await self._templates.steps(RequestedSteps(role, [step]), _descriptors(request, context)))
+        added = list(await self._steps(RequestedSteps(role, [step]), request, context))
         driver = request.driver
         del request, step  # The step may wait for long, so this frame keeps no copy of it.
         if role is StepRole.ON_COMPENSATED:
@@ -247,7 +248,7 @@ class ClientDrivenService:
         timeout_us = checks.timeout_us("effect_timeout", request.effect_timeout) if has_timeout else 0
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
-        (added,) = await self._templates.steps(RequestedSteps(StepRole.EFFECT, [step]), _descriptors(request, context))
+        (added,) = await self._steps(RequestedSteps(StepRole.EFFECT, [step]), request, context)
         added = replace(added, effect_timeout_us=timeout_us)
         stored = await self._sagas.submit(saga_id, AddStep(request.driver, added, request.request_id))
         if is_abandoned(_action(stored.saga, name)):
@@ -291,7 +292,7 @@ class ClientDrivenService:
         steps: tuple[AddedStep, ...] = ()
         if request.steps:
             requested = RequestedSteps(StepRole.COMMIT, request.steps)
-            steps = await self._templates.steps(requested, _descriptors(request, context))
+            steps = await self._steps(requested, request, context)
             del requested
         commit = [Commit(request.driver, steps, request.unproven)]
         del request, steps  # as in `ExecuteStep`
@@ -310,6 +311,12 @@ class ClientDrivenService:
         checks.raise_if_any()
         stored = await self._sagas.submit(saga_id, KeepAlive(request.driver))
         return pb.KeepSagaAliveResponse(saga=mapping.saga_summary(stored, await self._definitions.of(stored)))
+
+    async def _steps(self, requested: RequestedSteps, request: _StepRequest, context: Origin) -> tuple[AddedStep, ...]:
+        """Resolve the steps of a request, and note the span that sent it."""
+        steps = await self._templates.steps(requested, _descriptors(request, context))
+        caller = trace_context(context.invocation_metadata()).restricted_to(self._propagators).traceparent
+        return tuple(replace(step, traceparent=caller) for step in steps) if caller else steps
 
     def _check_commit_steps(self, checks: Checks, request: pb.CommitSagaRequest) -> None:
         for index, step in enumerate(request.steps):
@@ -336,9 +343,7 @@ class ClientDrivenService:
         return to_message(stored, _action(stored.saga, step), definition, self._ledger_name)
 
 
-def _descriptors(
-    request: pb.ExecuteStepRequest | pb.AnnounceStepRequest | pb.CommitSagaRequest, context: Origin
-) -> DescriptorSet:
+def _descriptors(request: _StepRequest, context: Origin) -> DescriptorSet:
     if isinstance(context, Batched) and context.descriptors is not None:
         return context.descriptors
     return DescriptorSet.of(request.descriptors.SerializeToString(deterministic=True))

@@ -71,6 +71,7 @@ class OperatorService:
             saga_id=checks.saga_id("saga_id", request.saga_id) if request.saga_id else None,
             reasons=checks.enums("reasons", request.reasons, REASONS_BY_NUMBER),
             method=checks.without_nul("method", request.method).removeprefix("/"),
+            without_method=request.without_method,
             closed_too=request.closed_too,
             participant=_optional_filter(checks, request, "participant"),
             step=_optional_filter(checks, request, "step"),

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
     from amends.v1.saga_pb2 import Intent as IntentMessage
     from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.core.tracing import Sampling
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
@@ -68,8 +69,10 @@ class SagaReader:
         ledger_name: str,
         saga_limit_bytes: int,
         unstated_limit_bytes: Callable[[], int],
+        sampling: Sampling | None = None,
     ) -> None:
         self._runner = runner
+        self._sampling = sampling
         self._ledger = ledger
         self._definitions = definitions
         self._ledger_name = ledger_name
@@ -227,7 +230,9 @@ class SagaReader:
         needs_reports = any(letter.report == b"" for letter in stored.saga.dead_letters) if is_outline else False
         if stored.omitted_bytes and (needs_reports or not is_outline):
             stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
-        encoder = SagaEncoder(stored, definition.for_saga(stored.saga), ledger_name=self._ledger_name)
+        trace = self._sampling and self._sampling.exported_trace(stored.saga)
+        trace_id, definition = trace.trace_id if trace else "", definition.for_saga(stored.saga)
+        encoder = SagaEncoder(stored, definition, ledger_name=self._ledger_name, trace_id=trace_id)
         if not is_outline:
             return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
         if len(data := encoder.outline()) <= limit_bytes:

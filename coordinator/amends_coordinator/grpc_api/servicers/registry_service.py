@@ -32,7 +32,10 @@ _INSTANCE_EXAMPLE = "3f6c1c2e-7d0b-4f0e-9f4e-1f3a5b7c9d11"
 class RegistryService:
     """See registry_service.proto for each method's contract."""
 
-    def __init__(self, *, registry: Registry, statics: StaticParticipants, payload_limit_bytes: int) -> None:
+    def __init__(
+        self, *, registry: Registry, statics: StaticParticipants, payload_limit_bytes: int, development: bool = False
+    ) -> None:
+        self._development = development
         self._registry = registry
         self._statics = statics
         self._payload_limit_bytes = payload_limit_bytes
@@ -53,7 +56,9 @@ class RegistryService:
             raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
         lease = Duration()
         lease.FromMicroseconds(self._registry.lease_us)
-        return pb.RegisterParticipantResponse(participant=participant_message(announced), lease_timeout=lease)
+        return pb.RegisterParticipantResponse(
+            participant=participant_message(announced), lease_timeout=lease, development=self._development
+        )
 
     async def DeregisterParticipant(
         self, request: pb.DeregisterParticipantRequest, _: Context

@@ -206,6 +206,7 @@ def _is_wanted(found: FoundLetter, wanted: LetterFilter) -> bool:
         (wanted.closed_too or found.letter.closed_time is None)
         and (not wanted.reasons or found.letter.reason in wanted.reasons)
         and wanted.method in ("", found.method)
+        and not (wanted.without_method and found.method)
         and wanted.participant in (None, found.participant)
         and wanted.step in (None, step, declared_name(step))
         and wanted.definition_name in (None, found.definition_name)
@@ -237,6 +238,7 @@ def _group_of_one(found: FoundLetter) -> LetterGroup:
         last_code=found.last_code,
         count=1,
         oldest_time=found.letter.opened_time,
+        newest_time=found.letter.opened_time,
         participant=found.participant,
         step=found.letter.step or "",
         definition_name=found.definition_name,

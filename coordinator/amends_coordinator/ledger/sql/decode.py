@@ -134,6 +134,7 @@ def added_step(row: RowMapping, template: Plan) -> AddedStep:
         request=row["request"],
         compensation_request=row["compensation_request"],
         lookup_request=row["lookup_request"],
+        traceparent=row["traceparent"],
     )
 
 

@@ -90,7 +90,7 @@ DEAD_LETTER_COLUMNS = (
 
 STEP_COLUMNS = (
     "saga_id", "step", "position", "role", "template", "settled", "effect_timeout_us", "request",
-    "compensation_request", "lookup_request",
+    "compensation_request", "lookup_request", "traceparent",
 )  # fmt: skip
 
 LABEL_COLUMNS = ("saga_id", "key", "value", "created_time")
@@ -334,6 +334,7 @@ def steps(write: Write) -> list[Row]:
             step.request,
             step.compensation_request,
             step.lookup_request,
+            step.traceparent,
         )
         for step in write.steps
     ]

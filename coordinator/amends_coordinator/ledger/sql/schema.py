@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0017"
+REVISION = "0018"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -282,6 +282,7 @@ saga_step = Table(
     Column("request", LargeBinary(), nullable=False, comment="The action's serialised literals."),
     Column("compensation_request", LargeBinary(), nullable=False, comment="The compensation's serialised literals."),
     Column("lookup_request", LargeBinary(), nullable=False, comment="The lookup's serialised literals."),
+    Column("traceparent", Text(), nullable=False, server_default="", comment="The caller's trace context."),
     comment="The steps that clients added to client-driven sagas.",
 )
 

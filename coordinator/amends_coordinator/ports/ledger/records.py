@@ -327,6 +327,7 @@ class LetterGroup:
     last_code: str
     count: int
     oldest_time: Instant
+    newest_time: Instant
     participant: str = ""
     step: str = ""
     definition_name: str = ""
@@ -345,6 +346,7 @@ class LetterFilter:
     """The name of a fan-out also matches its items."""
     definition_name: str | None = None
     last_code: str | None = None
+    without_method: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

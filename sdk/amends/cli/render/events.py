@@ -23,6 +23,7 @@ RESOLUTIONS = {
 """The usual resolutions of a parked call. The coordinator rejects one that does not apply."""
 NOTABLE_STATES = frozenset({"NOTHING_TO_UNDO", "PARKED", "RESOLVED", "DROPPED", "FAILED"})
 """These states are more informative than the outcome of the last attempt."""
+EXCEPTION_LINES = 4
 FINAL_STATES = frozenset({"COMMITTED", "COMPENSATED"})
 
 
@@ -65,7 +66,7 @@ class EventPrinter:
             case feed.SagaStarted():
                 yield _saga_prefix(event.saga_id).append(f"started  {cut(event.definition, LONGEST_NAME)}")
             case feed.CallEnded():
-                yield self._call_line(event)
+                yield from self._call_lines(event)
             case feed.CallRetried():
                 line = _call_prefix(event.saga_id, event.step, event.direction, event.method)
                 line.append("retrying", BUSY)
@@ -87,15 +88,21 @@ class EventPrinter:
                 how = "lost its lease" if event.lease_expired else "deregistered"
                 yield line.append(f"at {cut(event.address)} {how}")
 
-    def _call_line(self, call: feed.CallEnded) -> Text:
+    def _call_lines(self, call: feed.CallEnded) -> Iterator[Text]:
         """Render a finished call. A repeated error is abbreviated."""
         error = "".join(f"  {cut(text)}" for text in (call.status_code, call.error) if text)
         if call.state == "SUCCEEDED":
-            return _call_line(call, "")
+            yield _call_line(call, "")
+            return
         before = self._last_errors.setdefault(call.saga_id, {})
         key = (call.step, call.direction.value)
-        known, before[key] = before.get(key), error
-        return _call_line(call, "  same error" if error and error == known else error)
+        known, before[key] = before.get(key), error + call.exception
+        if error and before[key] == known:
+            yield _call_line(call, "  same error")
+            return
+        yield _call_line(call, error)
+        for number, line in enumerate(call.exception.splitlines()[:EXCEPTION_LINES]):
+            yield Text(f"    {cut(line, 512)}", QUIET if number else BAD)
 
     def _dead_letter(self, letter: feed.DeadLetterOpened) -> Iterator[Text]:
         """Render a dead letter, with repair commands to copy."""

@@ -51,7 +51,7 @@ class ServedCalls(grpc.GenericRpcHandler):
             if handler is None:
                 return self._unknown_method(path, service)
             if handler.unary_unary is None:
-                return mask_errors(handler, path.removeprefix("/"), participant=self._calls.participant)
+                return mask_errors(handler, path.removeprefix("/"), self._calls.exceptions)
             method = self._methods[path] = served_method(path, handler.unary_unary)
         return _step_handler(method, handler_call_details, self._calls, self._threads)
 
@@ -78,11 +78,16 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
         capacity: The most concurrent steps; 0 means unlimited. Give the `Announcer` the same value.
         threads: The size of the thread pool for sync handlers; see `ParticipantServer`.
+        exception_details: Whether spans get the message and stack of a handler's exception; see `ParticipantServer`.
     """
 
-    def __init__(self, participant: str, *, capacity: int = 0, threads: int = 16) -> None:
+    def __init__(
+        self, participant: str, *, capacity: int = 0, threads: int = 16, exception_details: bool | None = None
+    ) -> None:
         self._in_flight = CallsInFlight()
-        self._calls = StepCalls(participant, capacity=capacity, in_flight=self._in_flight)
+        self._calls = StepCalls(
+            participant, capacity=capacity, in_flight=self._in_flight, exception_details=exception_details
+        )
         self._threads = HandlerThreads(arguments.integer("threads", threads, 1))
 
     async def intercept_service(
@@ -97,7 +102,7 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
             with suppress(KeyError):  # a method without an imported descriptor is not a step
                 method = served_method(path, handler.unary_unary)
                 return _step_handler(method, handler_call_details, self._calls, self._threads)
-        return mask_errors(handler, path.removeprefix("/"), participant=self._calls.participant)
+        return mask_errors(handler, path.removeprefix("/"), self._calls.exceptions)
 
     async def wait_idle(self, timeout_s: float) -> bool:
         """Wait until no handler is running. Return False on timeout.

@@ -15,6 +15,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from amends._batching import CALL_STREAM_HEADER, CAPACITY, FRAME_BYTES, STATUS_CODES, ServerStream
+from amends._tracing import outside_trace
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
 from amends.participant import _wire as wire
@@ -22,7 +23,7 @@ from amends.participant._dispatch.handler_contexts import ContextInThread
 from amends.participant._dispatch.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 
     from amends.participant._dispatch.error_masking import Context, Continuation, Handler
     from amends.participant._dispatch.local_calls import Serve
@@ -31,6 +32,7 @@ OPEN_CALLS = f"/{pb.DESCRIPTOR.services_by_name['CallStreamService'].full_name}/
 NOT_INHERITED = frozenset({CALL_STREAM_HEADER, "traceparent", "tracestate", "baggage"})
 FIELD_OVERHEAD_BYTES = 32
 MAX_TIMEOUT_S = 86_400.0
+_NO_FRAMES: tuple[bytes, ...] = ()
 
 _Result: TypeAlias = tuple[int, bytes] | pb.CallResult
 """A plain success is an (id, response) pair, which is cheaper than a message."""
@@ -64,15 +66,19 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
         """Ask the coordinators to close their streams once the running calls have ended."""
         self._stopping.set()
 
-    async def _open(self, _: object, context: Context) -> None:
+    async def _open(self, _: object, context: Context) -> AsyncIterator[bytes]:
+        """Serve a stream, which writes its own frames. gRPC's instrumentation accepts only a generator here."""
         if (CALL_STREAM_HEADER, self._instance_id()) not in pairs_of(context.invocation_metadata()):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "the call stream is for another instance")
         try:
-            await _Stream(context, self._select).run(self._stopping)
+            with outside_trace():  # each call has its own trace
+                await _Stream(context, self._select).run(self._stopping)
         except DecodeError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid call stream frame: {error}")
         except grpc.aio.InternalError:
             wire.log.debug("a call stream was closed during a write")
+        for frame in _NO_FRAMES:
+            yield frame
 
 
 class _Header(NamedTuple):

@@ -2,6 +2,9 @@
 
 By default a gRPC server sends an exception's text to the caller. For a `BaseException` such as `Rejected` it sends
 nothing, and the caller waits for its deadline. `step_calls` does the same job for unary handlers.
+
+Each call is aborted after its `except` block. Otherwise the abort would chain the exception, and gRPC's instrumentation
+would record the message in a span.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 import grpc
 
 from amends.participant import _wire as wire
+from amends.participant._dispatch.exception_reports import ExceptionReporter
 from amends.participant._dispatch.step_calls import PROPAGATED, log
 from amends.participant.errors import Rejected, TryLater, WiringFault, refusal_in
 
@@ -27,8 +31,8 @@ UNMASKED = (*PROPAGATED, grpc.aio.BaseError)  # gRPC handles its own exceptions
 class ErrorMaskingInterceptor(grpc.aio.ServerInterceptor):
     """The outermost interceptor of a participant's server."""
 
-    def __init__(self, participant: str) -> None:
-        self._participant = participant
+    def __init__(self, participant: str, *, exception_details: bool | None = None) -> None:
+        self._reporter = ExceptionReporter(participant, details=exception_details)
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -40,8 +44,8 @@ class ErrorMaskingInterceptor(grpc.aio.ServerInterceptor):
         except PROPAGATED:
             raise
         except BaseException as error:  # noqa: BLE001 - libraries also raise BaseException subclasses
-            return failing_handler(_refusal(error, method, self._participant))
-        return None if handler is None else mask_errors(handler, method, participant=self._participant)
+            return _reporting_handler(error, method, self._reporter)
+        return None if handler is None else mask_errors(handler, method, self._reporter)
 
 
 def failing_handler(refusal: wire.Refusal) -> Handler:
@@ -53,15 +57,19 @@ def failing_handler(refusal: wire.Refusal) -> Handler:
     return grpc.unary_unary_rpc_method_handler(refuse)
 
 
-def mask_errors(handler: Handler, method: str, *, participant: str) -> Handler:
+def _reporting_handler(error: BaseException, method: str, reporter: ExceptionReporter) -> Handler:
+    """Return a handler that reports `error`. The call has no server span before its handler runs."""
+
+    async def refuse(_: bytes, context: Context) -> None:
+        refusal = _refusal(error, method, reporter)
+        await context.abort(refusal.code, refusal.text, refusal.trailers)
+
+    return grpc.unary_unary_rpc_method_handler(refuse)
+
+
+def mask_errors(handler: Handler, method: str, reporter: ExceptionReporter) -> Handler:
     """Wrap an async handler to mask its exceptions. A sync handler is returned unchanged."""
     behaviour = behaviour_of(handler)
-
-    async def send(error: BaseException, context: Context) -> NoReturn:
-        refusal = _refusal(error, method, participant)
-        text, trailers = wire.fit(refusal.text, (*_trailers(context), *refusal.trailers))
-        context.set_trailing_metadata(trailers)
-        await context.abort(refusal.code, text, trailers)
 
     async def answer(request: object, context: Context) -> object:
         try:
@@ -69,7 +77,8 @@ def mask_errors(handler: Handler, method: str, *, participant: str) -> Handler:
         except UNMASKED:
             raise
         except BaseException as error:  # noqa: BLE001 - see above
-            await send(error, context)
+            refusal = _refusal(error, method, reporter)
+        return await _send(refusal, context)
 
     async def stream(request: object, context: Context) -> AsyncIterator[object]:
         try:
@@ -78,21 +87,32 @@ def mask_errors(handler: Handler, method: str, *, participant: str) -> Handler:
         except UNMASKED:
             raise
         except BaseException as error:  # noqa: BLE001 - see above
-            await send(error, context)
+            refusal = _refusal(error, method, reporter)
+        else:
+            return
+        await _send(refusal, context)
 
     if inspect.isasyncgenfunction(behaviour):
         return replace_behaviour(handler, stream)
     return replace_behaviour(handler, answer) if inspect.iscoroutinefunction(behaviour) else handler
 
 
-def mask_sync_errors(handler: Handler, method: str, *, participant: str) -> Handler:
+async def _send(refusal: wire.Refusal, context: Context) -> NoReturn:
+    text, trailers = wire.fit(refusal.text, (*_trailers(context), *refusal.trailers))
+    context.set_trailing_metadata(trailers)
+    await context.abort(refusal.code, text, trailers)
+
+
+def mask_sync_errors(handler: Handler, method: str, reporter: ExceptionReporter) -> Handler:
     """Wrap a sync server's handler to mask its exceptions."""
     behaviour = behaviour_of(handler)
 
-    def send(error: BaseException, context: grpc.ServicerContext) -> NoReturn:
+    def refusal_of(error: BaseException) -> wire.Refusal:
         if type(error) is Exception and not error.args:
             raise error  # context.abort() raises a bare Exception
-        refusal = _refusal(error, method, participant)
+        return _refusal(error, method, reporter)
+
+    def send(refusal: wire.Refusal, context: grpc.ServicerContext) -> NoReturn:
         context.set_trailing_metadata((*_trailers(context), *refusal.trailers))
         context.abort(refusal.code, refusal.text)
 
@@ -100,7 +120,8 @@ def mask_sync_errors(handler: Handler, method: str, *, participant: str) -> Hand
         try:
             return behaviour(request, context)
         except BaseException as error:  # noqa: BLE001 - see above
-            send(error, context)
+            refusal = refusal_of(error)
+        send(refusal, context)
 
     def stream(request: object, context: grpc.ServicerContext) -> Iterator[object]:
         try:
@@ -108,22 +129,25 @@ def mask_sync_errors(handler: Handler, method: str, *, participant: str) -> Hand
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - see above
-            send(error, context)
+            refusal = refusal_of(error)
+        else:
+            return
+        send(refusal, context)
 
     return replace_behaviour(handler, stream if handler.response_streaming else answer)
 
 
-def _refusal(raised: BaseException, method: str, participant: str) -> wire.Refusal:
+def _refusal(raised: BaseException, method: str, reporter: ExceptionReporter) -> wire.Refusal:
     match refusal_in(raised):
         case Rejected() as rejection:
-            return wire.rejected(rejection, participant=participant)
+            return wire.rejected(rejection, participant=reporter.participant)
         case TryLater() as later:
             return wire.try_later(later)
         case WiringFault() as fault:
             return wire.status(fault.code, fault.message)
         case error:
             log.error("a stream or an interceptor of %s raised %s", method, type(error).__name__, exc_info=error)
-            return wire.masked(f"a stream or an interceptor of {method}", error)
+            return reporter.report(f"a stream or an interceptor of {method}", error)
 
 
 def behaviour_of(handler: Handler) -> Callable[..., Any]:  # Any: the return type depends on the RPC type

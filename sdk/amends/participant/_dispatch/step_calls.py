@@ -10,7 +10,7 @@
    * It raises `TryLater`: `UNAVAILABLE` with `amends-executed: no`.
    * It raises `WiringFault`: that exception's code.
    * It aborts or sets a code on its context: that status.
-   * It raises anything else: logged, and sent as `UNKNOWN` without the message.
+   * It raises anything else: logged, and sent as `UNKNOWN` without the message (see `exception_reports`).
    * It returns a wrong value: logged, and sent as `INTERNAL`.
    * The call is cancelled: nothing is sent.
 
@@ -37,8 +37,9 @@ from amends.participant._dispatch.concurrency import (
     KeyMemory,
     run_to_completion,
 )
+from amends.participant._dispatch.exception_reports import ExceptionReporter
 from amends.participant._dispatch.services import source_location
-from amends.participant._dispatch.tracing import StepSpan
+from amends.participant._dispatch.tracing import StepSpan, server_span
 from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant.context import REPLAY, ServedCall, StepContext, is_rejection, step_context, step_of
 from amends.participant.errors import NotInStep, Rejected, TryLater, WiringFault, refusal_in, with_code
@@ -58,9 +59,12 @@ class MalformedStepError(Exception):
 class StepCalls:
     """Runs the calls of one participant, at most `capacity` steps at a time (0 means unlimited)."""
 
-    def __init__(self, participant: str, *, capacity: int, in_flight: CallsInFlight) -> None:
+    def __init__(
+        self, participant: str, *, capacity: int, in_flight: CallsInFlight, exception_details: bool | None = None
+    ) -> None:
         arguments.check_type("participant", participant, str)
         self.participant, self._capacity = participant, arguments.integer("capacity", capacity)
+        self.exceptions = ExceptionReporter(participant, details=exception_details)
         self._in_flight, self._keys = in_flight, KeyMemory()
         self._guarded_methods: set[str] = set()
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
@@ -75,7 +79,7 @@ class StepCalls:
             while (other := self._keys.begin(step, call.method.name, call.request.sent)) is not None:
                 await call.executor.wait(other, step)
             try:
-                traced = step.traceparent or step.baggage
+                traced = step.traceparent or step.baggage or server_span()
                 verdict = await call.executor.run(self._traced(call, step) if traced else self._invoke(call, step))
             finally:
                 self._keys.end(step)
@@ -139,7 +143,7 @@ class StepCalls:
             if _must_propagate(error, call):
                 raise
             log.exception("the handler of %s raised %s%s", call.method.name, type(error).__name__, _log_suffix(step))
-            return wire.masked(f"the handler of {call.method.name}", error)
+            return self.exceptions.report(f"the handler of {call.method.name}", error)
 
 
 def _must_propagate(error: BaseException, call: Call) -> bool:

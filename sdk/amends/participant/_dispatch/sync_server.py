@@ -36,11 +36,14 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
         capacity: The most concurrent steps; 0 means unlimited. Announce no more than the server has threads, or calls
             spend their deadline waiting for one.
+        exception_details: Whether spans get the message and stack of a handler's exception; see `ParticipantServer`.
     """
 
-    def __init__(self, participant: str, *, capacity: int = 0) -> None:
+    def __init__(self, participant: str, *, capacity: int = 0, exception_details: bool | None = None) -> None:
         self._in_flight = CallsInFlight()
-        self._calls = StepCalls(participant, capacity=capacity, in_flight=self._in_flight)
+        self._calls = StepCalls(
+            participant, capacity=capacity, in_flight=self._in_flight, exception_details=exception_details
+        )
 
     def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -54,7 +57,7 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
             with suppress(KeyError):  # a method without an imported descriptor is not a step
                 method = served_method(path, handler.unary_unary)
                 return self._handler_of(method, by_key(handler_call_details.invocation_metadata or ()))
-        return mask_sync_errors(handler, path.removeprefix("/"), participant=self._calls.participant)
+        return mask_sync_errors(handler, path.removeprefix("/"), self._calls.exceptions)
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until no handler is running. Return False on timeout."""

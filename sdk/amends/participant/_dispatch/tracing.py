@@ -1,7 +1,8 @@
 """Continues the coordinator's trace context and baggage in a handler, inside a server span.
 
 Only the OpenTelemetry API is used. A call without `traceparent` gets no span. Neither does an unsampled call, unless
-the application's sampler may record it. Attribute names follow the RPC semantic conventions 1.40, in which the status
+the application's sampler may record it. If gRPC's instrumentation has started a server span for the call, that span
+gets the step's attributes instead. Attribute names follow the RPC semantic conventions 1.40, in which the status
 code attribute is not yet stable.
 """
 
@@ -19,6 +20,7 @@ from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.trace import SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from amends._tracing import record_exception
 from amends.participant._guards import Answer
 
 if TYPE_CHECKING:
@@ -61,10 +63,17 @@ _tracer = trace.get_tracer("amends")
 class StepSpan:
     """A context manager that makes a step's span and baggage current."""
 
-    __slots__ = ("_context", "_method", "_span", "_token")
+    __slots__ = ("_context", "_is_own", "_method", "_span", "_token")
 
     def __init__(self, method: str, step: StepContext) -> None:
         self._method, self._context = method, telemetry_context.get_current()
+        self._span = _span_of_instrumentation(method, step)
+        self._is_own = self._span is None
+        if self._span is not None:
+            self._span.set_attributes(_step_attributes(step))
+            if step.baggage:
+                self._context = W3CBaggagePropagator().extract({"baggage": step.baggage}, self._context)
+            return
         unsampled = _UNSAMPLED.fullmatch(step.traceparent or "")
         if unsampled and not step.tracestate:  # the common case needs no propagator
             parent = trace.SpanContext(int(unsampled[1], 16), int(unsampled[2], 16), is_remote=True)
@@ -83,9 +92,13 @@ class StepSpan:
         self._token = telemetry_context.attach(self._context)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         telemetry_context.detach(self._token)
-        if self._span is not None:
+        if self._span is not None and error is not None:  # the call was cancelled, or the process is exiting
+            record_exception(self._span, error, details=False)
+            self._span.set_attribute(ERROR_TYPE, type(error).__name__)
+            self._span.set_status(Status(StatusCode.ERROR))
+        if self._span is not None and self._is_own:
             _end(self._method, self._span)
 
     def ended(self, verdict: Verdict) -> None:
@@ -97,6 +110,22 @@ class StepSpan:
         if code in ERROR_CODES:
             self._span.set_attribute(ERROR_TYPE, code.name)
             self._span.set_status(Status(StatusCode.ERROR))
+
+
+def server_span() -> Span | None:
+    """Return the current span, if it is a server span that records. Only the SDK's spans tell their kind."""
+    span = trace.get_current_span()
+    return span if span.is_recording() and getattr(span, "kind", None) is SpanKind.SERVER else None
+
+
+def _span_of_instrumentation(method: str, step: StepContext) -> Span | None:
+    """Return the server span that an interceptor started for this call. A server may also inherit an unrelated one."""
+    if (span := server_span()) is None:
+        return None
+    parent: trace.SpanContext | None = getattr(span, "parent", None)
+    if parent is not None and f"-{parent.span_id:016x}-" in (step.traceparent or ""):
+        return span
+    return span if getattr(span, "name", "") == f"/{method}" else None
 
 
 @lru_cache(maxsize=4)
@@ -127,11 +156,8 @@ def _end(method: str, span: Span) -> None:
 
 
 def _attributes(method: str, step: StepContext) -> dict[str, str | int]:
-    return {
-        RPC_SYSTEM: "grpc",
-        RPC_METHOD: method,
-        SAGA_ID: step.saga_id,
-        STEP: step.step,
-        DIRECTION: step.direction.value,
-        ATTEMPT: step.attempt,
-    }
+    return {RPC_SYSTEM: "grpc", RPC_METHOD: method, **_step_attributes(step)}
+
+
+def _step_attributes(step: StepContext) -> dict[str, str | int]:
+    return {SAGA_ID: step.saga_id, STEP: step.step, DIRECTION: step.direction.value, ATTEMPT: step.attempt}

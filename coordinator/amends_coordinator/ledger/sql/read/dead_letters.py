@@ -115,7 +115,7 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
         schema.saga.c.definition_name,
     )
     count, oldest = func.count().label("letters"), func.min(_LETTER.c.opened_time).label("oldest_time")
-    columns: list[ColumnElement[Any]] = [*kinds, count, oldest]
+    columns: list[ColumnElement[Any]] = [*kinds, count, oldest, func.max(_LETTER.c.opened_time).label("newest_time")]
     statement = _wanted(select(*columns).select_from(_WITH_CALL), wanted, time_check)
     rows = connection.execute(statement.group_by(*kinds)).mappings()
     known = set(DeadLetterReason)
@@ -129,6 +129,7 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
             definition_name=clean(row["definition_name"]),
             count=row["letters"],
             oldest_time=row["oldest_time"],
+            newest_time=row["newest_time"],
         )
         for row in rows
         if row["reason"] in known
@@ -199,16 +200,16 @@ def _wanted(statement: Select[Any], wanted: LetterFilter, time_check: str) -> Se
         statement = statement.where(_LETTER.c.reason.in_(sorted(wanted.reasons)))
     if wanted.method:
         statement = statement.where(_called_method == wanted.method)
-    if wanted.participant is not None:
-        statement = statement.where(_participant == wanted.participant)
     if wanted.step is not None:
         is_item = func.substr(_step, 1, len(wanted.step) + 1) == f"{wanted.step}."
         statement = statement.where(or_(_step == wanted.step, is_item))
-    if wanted.definition_name is not None:
-        statement = statement.where(schema.saga.c.definition_name == wanted.definition_name)
-    if wanted.last_code is not None:
-        statement = statement.where(_called_code == wanted.last_code)
-    return statement
+    exact: tuple[tuple[ColumnElement[Any], str | None], ...] = (
+        (_called_method, "" if wanted.without_method else None),
+        (_participant, wanted.participant),
+        (schema.saga.c.definition_name, wanted.definition_name),
+        (_called_code, wanted.last_code),
+    )
+    return statement.where(*(column == value for column, value in exact if value is not None))
 
 
 def _found(connection: Connection, row: RowMapping) -> FoundLetter:

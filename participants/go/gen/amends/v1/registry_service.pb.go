@@ -439,7 +439,10 @@ type RegisterParticipantResponse struct {
 	// The participant after registration.
 	Participant *Participant `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
 	// The lease duration. Renew after a third of it. Unset for a static participant.
-	LeaseTimeout  *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_timeout,json=leaseTimeout,proto3" json:"lease_timeout,omitempty"`
+	LeaseTimeout *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_timeout,json=leaseTimeout,proto3" json:"lease_timeout,omitempty"`
+	// Whether the coordinator is `amends dev`. It prints the `amends-exception-bin` trailer of a failed call, which
+	// describes the handler's exception in UTF-8 lines. No coordinator stores that trailer.
+	Development   bool `protobuf:"varint,3,opt,name=development,proto3" json:"development,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -486,6 +489,13 @@ func (x *RegisterParticipantResponse) GetLeaseTimeout() *durationpb.Duration {
 		return x.LeaseTimeout
 	}
 	return nil
+}
+
+func (x *RegisterParticipantResponse) GetDevelopment() bool {
+	if x != nil {
+		return x.Development
+	}
+	return false
 }
 
 // Request of `DeregisterParticipant`.
@@ -736,10 +746,11 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"\vdescriptors\x18\x04 \x01(\v2\".google.protobuf.FileDescriptorSetR\vdescriptors\x12;\n" +
 	"\n" +
 	"connection\x18\x05 \x01(\v2\x1b.amends.v1.StaticConnectionR\n" +
-	"connection\"\x97\x01\n" +
+	"connection\"\xb9\x01\n" +
 	"\x1bRegisterParticipantResponse\x128\n" +
 	"\vparticipant\x18\x01 \x01(\v2\x16.amends.v1.ParticipantR\vparticipant\x12>\n" +
-	"\rlease_timeout\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\fleaseTimeout\"S\n" +
+	"\rlease_timeout\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\fleaseTimeout\x12 \n" +
+	"\vdevelopment\x18\x03 \x01(\bR\vdevelopment\"S\n" +
 	"\x1cDeregisterParticipantRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vinstance_id\x18\x02 \x01(\tR\n" +
