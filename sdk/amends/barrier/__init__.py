@@ -23,9 +23,10 @@ except ImportError as error:
         name="sqlalchemy",
     ) from error
 
-from amends.barrier.effect import Effect, EffectState, effect
-from amends.barrier.errors import BarrierUseError
-from amends.barrier.guards import before_commit
+from amends._barrier.effect import Effect, EffectState
+from amends._barrier.errors import BarrierUseError
+from amends.barrier.blocks import before_commit
+from amends.barrier.effect import effect
 from amends.barrier.lookup import lookup
 from amends.barrier.purging import purge
 from amends.barrier.tables import TABLES

@@ -1,41 +1,42 @@
-"""Checks the participant's database connection, limits lock waits, and translates driver errors."""
+"""Implements the barrier's `Store` on SQLAlchemy sessions: connection checks, commits and error translation."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import contextmanager
-from datetime import timedelta
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+from weakref import WeakSet
 
-from sqlalchemy import exc
+from sqlalchemy import event, exc
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session
 
+from amends._barrier.errors import BarrierUseError, log, translate_driver_error, unreachable
+from amends._barrier.replication import CancelledWaits
+from amends._barrier.store import Row, Store, Values, check_database
 from amends.barrier import statements
-from amends.barrier.claims import GuardedCall
-from amends.barrier.errors import BarrierUseError, UndecidedError
-from amends.barrier.replication import commit_replicated
-from amends.barrier.statements import DIALECTS
 from amends.barrier.tables import BARRIER
 from amends.participant._dispatch.concurrency import run_to_completion
 from amends.participant.errors import TryLater
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
+    from contextlib import AbstractContextManager
+    from datetime import datetime
 
     from sqlalchemy import Connection
 
-log = logging.getLogger("amends.barrier")
+    from amends._barrier.rules import RowState
 
-UNDEFINED_TABLE = "42P01"
-READ_ONLY_TRANSACTION = "25006"
-CONFLICTS = frozenset({"55P03", "40001", "40P01"})  # lock timeout, serialization failure, deadlock
-PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, does not exist
-SQLITE_BUSY = 5
+T = TypeVar("T")
 
-REPLY_MARGIN_S = 0.1
-"""A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
+_CREATE_TABLES = (
+    "create them with barrier.TABLES.create_all(engine), or add barrier.TABLES to Alembic's target_metadata and migrate"
+)
+
+_LENT: WeakSet[Session] = WeakSet()
+"""The sessions that handlers hold. One listener watches them all, because a listener per session is slow."""
 
 
 def is_async(sessions: object) -> bool:
@@ -55,11 +56,7 @@ def connection_of(session: Session) -> Connection:
     if not session.in_transaction():
         session.begin()  # for sessions with autobegin=False
     connection = session.connection(bind_arguments={"clause": BARRIER})
-    if connection.dialect.name not in DIALECTS:
-        raise BarrierUseError(
-            f"the barrier supports PostgreSQL and SQLite, not {connection.dialect.name}; to implement it for another "
-            "database, see docs/reference/barrier-protocol.md"
-        )
+    check_database(connection.dialect.name)
     if _is_autocommit(connection):
         raise BarrierUseError(
             "this session's connection is in AUTOCOMMIT and cannot roll back: change the engine's isolation_level"
@@ -67,19 +64,146 @@ def connection_of(session: Session) -> Connection:
     return connection
 
 
-def commit(session: Session) -> None:
-    """Commit, and discard the connection after any error. Raises `UndecidedError` if a standby may lack the commit.
+def commit_replicated(session: Session, connection: Connection) -> None:
+    """Commit the session. Raises `UndecidedError` if the wait for a synchronous standby was cancelled."""
+    if connection.dialect.name != "postgresql":
+        session.commit()
+        return
+    execute = partial(_first_value, connection)
+    waits: CancelledWaits | None = connection.info.get(CancelledWaits)
+    if waits is None:
+        waits = connection.info[CancelledWaits] = CancelledWaits(connection.connection.driver_connection, execute)
+    waits.before_commit(execute)
+    session.commit()
+    waits.after_commit()
 
-    A failed commit can leave the transaction open, as on SQLite when a reader blocks it. The next call on that pooled
-    connection would take the uncommitted rows for durable ones.
-    """
-    connection = connection_of(session)
-    try:
-        commit_replicated(session, connection)
-    except BaseException:
-        if not connection.closed:
-            connection.invalidate()
-        raise
+
+def _first_value(connection: Connection, sql: str) -> object:
+    result = connection.exec_driver_sql(sql)
+    return result.scalar() if result.returns_rows else None
+
+
+class SessionStore(Store):
+    """The barrier's tables on a sync session, or on the one behind an async session."""
+
+    transaction_name = "barrier.transaction"
+    lookup_name = "barrier.lookup"
+    lookup_usage = "`return await barrier.lookup(sessions, ResponseType)`, without await if it is sync"
+
+    def __init__(self, session: Session, *, cancellable: bool = False) -> None:
+        self.session, self.cancellable = session, cancellable
+        self._open: Connection | None = None
+
+    @property
+    def _connection(self) -> Connection:
+        if self._open is None:
+            self._open = connection_of(self.session)
+        return self._open
+
+    @property
+    def on_postgresql(self) -> bool:
+        return self._connection.dialect.name == "postgresql"
+
+    def translate_errors(self) -> AbstractContextManager[None]:
+        return _translate_errors()
+
+    def commit(self) -> None:
+        """Commit, and discard the connection after any error.
+
+        A failed commit can leave the transaction open, as on SQLite when a reader blocks it. The next call on that
+        pooled connection would take the uncommitted rows for durable ones.
+        """
+        connection = self._connection
+        self.release()
+        try:
+            commit_replicated(self.session, connection)
+        except BaseException:
+            if not connection.closed:
+                connection.invalidate()
+            raise
+
+    def close(self) -> None:
+        self.release()
+        self.session.close()
+
+    def release(self) -> None:
+        """Allow commits again. A `scoped_session` gives the session to later calls."""
+        self._open = None
+        _LENT.discard(self.session)
+
+    def lend(self) -> None:
+        self._transaction, self._root = self.session.get_transaction(), self._connection.get_transaction()
+        _LENT.add(self.session)
+
+    def check_lent(self) -> None:
+        if self.session.get_transaction() is not self._transaction or self._root is None or not self._root.is_active:
+            raise BarrierUseError(
+                "the session's transaction was ended inside the barrier's block by rollback(), close() or reset(): "
+                "raise Rejected to undo everything, or use begin_nested() to undo a part"
+            )
+
+    def flush(self) -> None:
+        self.session.flush()
+
+    def read(self, ledger: str, key: str) -> Row | None:
+        return statements.read(self._connection, ledger, key)
+
+    def insert(self, values: Values) -> bool:
+        return statements.insert(self._connection, values)
+
+    def transition(self, ledger: str, key: str, *, was: RowState, values: Values, unless_resumed: bool = False) -> bool:
+        connection = self._connection
+        return statements.transition(connection, ledger, key, was=was, values=values, unless_resumed=unless_resumed)
+
+    def reopen(self, ledger: str, row: Row) -> bool:
+        return statements.reopen(self._connection, ledger, row)
+
+    def rewrite(self, ledger: str, key: str) -> bool:
+        return statements.rewrite(self._connection, ledger, key)
+
+    def forgotten_before(self) -> datetime | None:
+        return statements.forgotten_before(self._connection)
+
+    def move_horizon(self, to: datetime) -> None:
+        statements.move_horizon(self._connection, to)
+
+    def delete_forgotten(self, *, before: datetime, limit: int) -> int:
+        return statements.delete_forgotten(self._connection, before=before, limit=limit)
+
+    def set_lock_timeout(self, limit: str) -> None:
+        statements.set_lock_timeout(self._connection, limit)
+
+
+class AsyncSessionStore:
+    """An `AsyncStore` on an async session."""
+
+    def __init__(self, session: AsyncSession) -> None:
+        self.session, self._store = session, SessionStore(session.sync_session, cancellable=True)
+
+    async def run(self, work: Callable[[Store], T]) -> T:
+        return await self.session.run_sync(lambda _: work(self._store))
+
+    async def claim(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
+        """Only PostgreSQL drivers can be cancelled. SQLite waits in a thread for its busy timeout (5 s by default).
+
+        An abandoned wait would take the lock and never release it, so on SQLite `work` always runs to completion.
+        """
+        if self.session.get_bind(clause=BARRIER).dialect.name != "postgresql":
+            await run_to_completion(self.run(work), name="amends-barrier-enter")
+            return True
+        timeout = asyncio.timeout(limit_s)
+        try:
+            async with timeout:
+                await self.run(work)
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            return False
+        return True
+
+    async def close(self) -> None:
+        self._store.release()
+        await self.session.close()
 
 
 def _is_autocommit(connection: Connection) -> bool:
@@ -93,14 +217,7 @@ def _is_autocommit(connection: Connection) -> bool:
 
 
 @contextmanager
-def translate_errors() -> Generator[None]:
-    """Translate database errors. Use it only while the call has done no work and committed nothing.
-
-    Raises:
-        BarrierUseError: the tables are missing, or the engine is misconfigured.
-        UndecidedError: a concurrent transaction conflicts with this one.
-        TryLater: the database is unavailable.
-    """
+def _translate_errors() -> Generator[None]:
     try:
         yield
     except exc.TimeoutError as error:
@@ -115,68 +232,25 @@ def translate_errors() -> Generator[None]:
         # While connecting, asyncpg raises OS and server errors that SQLAlchemy does not wrap.
         if not (isinstance(error, OSError) or hasattr(error, "sqlstate")):
             raise
-        raise _unreachable(error) from error
+        raise unreachable(error) from error
 
 
 def _translate(error: exc.DBAPIError) -> BaseException | None:
     driver = error.orig
-    sqlstate = getattr(driver, "sqlstate", None) or getattr(driver, "pgcode", None)
-    if sqlstate == UNDEFINED_TABLE or "no such table: amends_barrier" in str(driver):
-        return BarrierUseError(
-            "this database has no table amends_barrier or amends_barrier_horizon: create them with "
-            "barrier.TABLES.create_all(engine), or add barrier.TABLES to Alembic's target_metadata and migrate"
-        )
-    if sqlstate in PREPARED_STATEMENT_ERRORS:
-        return BarrierUseError(
-            "the driver's prepared statements do not work through this connection pooler: set max_prepared_statements "
-            "in PgBouncer 1.21 or later, or disable them (psycopg: connect_args={'prepare_threshold': None})"
-        )
-    if sqlstate == READ_ONLY_TRANSACTION:  # a standby, as during a failover
-        return TryLater("the participant's database is read-only")
-    if sqlstate in CONFLICTS:
-        return UndecidedError(
-            "a copy of this call is running or has just finished, so this call did not run; retry later"
-        )
-    if getattr(driver, "sqlite_errorcode", 0) & 0xFF == SQLITE_BUSY:
-        return UndecidedError("another writer holds the database, so this call did not run; retry later")
+    known = translate_driver_error(driver, create_tables=_CREATE_TABLES)
+    if known is not None:
+        return known
     connecting = isinstance(error, exc.OperationalError) and error.statement is None
     if error.connection_invalidated or connecting:
-        return _unreachable(error)
+        return unreachable(error)
     return None
 
 
-def _unreachable(error: Exception) -> TryLater:
-    log.warning("refused a call because the database can't be reached: %r", error)
-    return TryLater("the participant's database can't be reached")
-
-
-def limit_lock_wait(connection: Connection, call: GuardedCall) -> None:
-    """Set a lock timeout for a sync handler, because its thread cannot be cancelled."""
-    limit_s = _wait_limit_s(call)
-    if call.served.threaded and limit_s is not None:
-        statements.set_lock_timeout(connection, timedelta(seconds=limit_s))
-
-
-async def run_within_deadline(call: GuardedCall, session: AsyncSession, work: Callable[[Session], None]) -> None:
-    """Run `work`, which may wait for a lock. Near the deadline, cancel it and raise `UndecidedError`.
-
-    Only PostgreSQL drivers can be cancelled. SQLite waits in a thread for its busy timeout (5 s by default). An
-    abandoned wait would take the lock and never release it, so on SQLite `work` always runs to completion.
-    """
-    if session.get_bind(clause=BARRIER).dialect.name != "postgresql":
-        return await run_to_completion(session.run_sync(work), name="amends-barrier-enter")
-    timeout = asyncio.timeout(_wait_limit_s(call))
-    try:
-        async with timeout:
-            return await session.run_sync(work)
-    except TimeoutError as error:
-        if not timeout.expired():
-            raise
-        raise UndecidedError(
-            f"timed out claiming key {call.step.key}: a copy of this call is running, or the database is slow"
-        ) from error
-
-
-def _wait_limit_s(call: GuardedCall) -> float | None:
-    remaining_s = call.step.time_remaining()
-    return None if remaining_s is None else max(remaining_s - min(REPLY_MARGIN_S, remaining_s / 4), 0.001)
+@event.listens_for(Session, "before_commit")
+def _forbid_commit(session: Session) -> None:
+    # SQLAlchemy also fires this event when it releases a savepoint, which is allowed.
+    if session in _LENT and not session.in_nested_transaction():
+        raise BarrierUseError(
+            "the barrier commits this session together with the response: leave the commit out "
+            "(session.flush() and savepoints are allowed)"
+        )

@@ -1,29 +1,20 @@
-"""`barrier.purge`: deletes the rows of old steps.
-
-The horizon advances first, in its own transaction. A call that finds no row can therefore tell whether it may have been
-purged. Rows and calls both carry the step's time by the coordinator's clock.
-"""
+"""`barrier.purge`: deletes the rows of old steps."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, cast, overload
+from typing import TYPE_CHECKING, Any, overload
 
-from sqlalchemy.ext.asyncio import async_sessionmaker
-
-from amends.barrier import statements
-from amends.barrier.databases import commit, connection_of, is_async, translate_errors
-from amends.barrier.errors import BarrierUseError
+from amends._barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
+from amends.barrier.databases import SessionStore, is_async
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from datetime import timedelta
 
-    from sqlalchemy.ext.asyncio import AsyncSession
+    from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
     from sqlalchemy.orm import Session, sessionmaker
 
-MIN_AGE = timedelta(hours=1)
-DEFAULT_AGE = timedelta(days=60)
-DEFAULT_BATCH_SIZE = 1_000
+    from amends._barrier.store import Store
 
 
 @overload
@@ -55,35 +46,13 @@ def purge(
         BarrierUseError: An argument is invalid, or the tables are missing.
         TryLater: The database is unreachable.
     """
-    horizon = _horizon(older_than)
-    if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
-        raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
+    work = purge_work(older_than, batch_size)
     if is_async(sessions):
-        return _purge_async(sessions, horizon, batch_size)
+        return _purge_async(sessions, work)
     with sessions() as session:
-        return _purge(session, horizon, batch_size)
+        return work(SessionStore(session))
 
 
-def _horizon(older_than: object) -> datetime:
-    if not isinstance(older_than, timedelta) or older_than < MIN_AGE:
-        raise BarrierUseError(f"older_than must be a timedelta of at least one hour, got {older_than!r}")
-    now = datetime.now(UTC)
-    return now - min(older_than, now - datetime.fromtimestamp(0, UTC))  # timedelta.max would overflow
-
-
-async def _purge_async(sessions: Callable[[], AsyncSession], horizon: datetime, batch_size: int) -> int:
+async def _purge_async(sessions: Callable[[], AsyncSession], work: Callable[[Store], int]) -> int:
     async with sessions() as session:
-        return await session.run_sync(_purge, horizon, batch_size)
-
-
-def _purge(session: Session, horizon: datetime, batch_size: int) -> int:
-    with translate_errors():
-        statements.move_horizon(connection_of(session), horizon)
-    commit(session)
-    total = 0
-    while True:
-        deleted = statements.delete_forgotten(connection_of(session), before=horizon, limit=batch_size)
-        commit(session)
-        total += deleted
-        if deleted < batch_size:
-            return total
+        return await session.run_sync(lambda sync_session: work(SessionStore(sync_session)))

@@ -1,56 +1,25 @@
-"""The barrier's SQL for PostgreSQL and SQLite. Every function blocks, and none commits.
-
-A claim is the first write of its transaction. On PostgreSQL it waits for a duplicate that claimed the same row, and on
-SQLite for any other writer. A row that it then reads holds the duplicate's final result.
-
-The application owns the connection, which may go through a pooler. No statement changes a session setting. None returns
-a PostgreSQL timestamp, because psycopg parses those only in the ISO `DateStyle`.
-"""
+"""The statements of `Store` in SQLAlchemy, for PostgreSQL and SQLite."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, fields
-from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import fields
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import bindparam, delete, extract, select, text, tuple_, update
 from sqlalchemy.dialects import postgresql, sqlite
 
+from amends._barrier.rules import RowState
+from amends._barrier.store import SET_LOCK_TIMEOUT, Row, Values
 from amends.barrier.compiled import Compiled
-from amends.barrier.errors import UndecidedError
-from amends.barrier.rules import RowState
 from amends.barrier.tables import BARRIER, HORIZON
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
-    from sqlalchemy.sql.expression import Executable
-
-DIALECTS: Final = frozenset({"postgresql", "sqlite"})
-MAX_CLAIM_ATTEMPTS = 5
-RESUMED = "its body was run again"
-
-Values = Mapping[str, object]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
-    """The row of one key. `tables` describes the columns."""
-
-    key: str
-    method: str
-    state: RowState
-    request_hash: bytes | None
-    response: bytes | None
-    abort_reason: bytes | None
-    code: str | None
-    message: str | None
-    reason: str | None
-
 
 _INSERT = {
-    name: Compiled(insert(BARRIER).on_conflict_do_nothing().inline())
-    for name, insert in (("postgresql", postgresql.insert), ("sqlite", sqlite.insert))
+    name: Compiled(build(BARRIER).on_conflict_do_nothing().inline())
+    for name, build in (("postgresql", postgresql.insert), ("sqlite", sqlite.insert))
 }
 _OF_KEY = (BARRIER.c.ledger == bindparam("of_ledger"), BARRIER.c.key == bindparam("of_key"))
 _READ = select(*(BARRIER.c[field.name] for field in fields(Row))).where(*_OF_KEY)
@@ -58,6 +27,7 @@ _UPDATE = update(BARRIER).where(*_OF_KEY, BARRIER.c.state == bindparam("of_state
 _TRANSITION = Compiled(_UPDATE)
 _TRANSITION_UNLESS_RESUMED = Compiled(_UPDATE.where(BARRIER.c.message.is_(None)))
 _TOUCH = update(BARRIER).where(*_OF_KEY).values(state=BARRIER.c.state)
+_SET_LOCK_TIMEOUT = text(SET_LOCK_TIMEOUT.format(limit=":limit"))
 _REOPEN = _UPDATE.where(BARRIER.c.response == bindparam("of_response"))
 
 
@@ -70,15 +40,9 @@ def read(connection: Connection, ledger: str, key: str) -> Row | None:
     return Row(state=RowState(values.pop("state")), **values)
 
 
-def claim_or_read(connection: Connection, values: Values) -> Row | None:
-    """Insert a row and return None, or return the existing row. Raises `UndecidedError` if it keeps disappearing."""
-    for _ in range(MAX_CLAIM_ATTEMPTS):
-        if _INSERT[connection.dialect.name].run(connection, values) == 1:
-            return None
-        row = read(connection, str(values["ledger"]), str(values["key"]))
-        if row is not None:
-            return row
-    raise UndecidedError(f"the row of key {values['key']} keeps changing; retry later")
+def insert(connection: Connection, values: Values) -> bool:
+    """See `Store.insert`."""
+    return _INSERT[connection.dialect.name].run(connection, values) == 1
 
 
 def transition(
@@ -95,21 +59,9 @@ def reopen(connection: Connection, ledger: str, row: Row) -> bool:
     return connection.execute(_REOPEN, {**of, "state": RowState.RUNNING.value, "response": None}).rowcount == 1
 
 
-def touch(connection: Connection, ledger: str, key: str) -> None:
-    """Rewrite a row unchanged, so that the next commit waits until a synchronous standby has it.
-
-    PostgreSQL shows a row that no standby received if the primary restarted, or the wait was cancelled, during the
-    row's commit. A commit that wrote nothing does not wait. Raises `UndecidedError` if the row is gone.
-    """
-    if connection.dialect.name != "postgresql":
-        return
-    if connection.execute(_TOUCH, {"of_ledger": ledger, "of_key": key}).rowcount != 1:
-        raise UndecidedError(f"the row of key {key} has just been deleted; retry later")
-
-
-def mark_resumed(connection: Connection, ledger: str, key: str) -> bool:
-    """Record that a `started` effect runs again, for an earlier attempt that may still be running to see."""
-    return transition(connection, ledger, key, was=RowState.STARTED, values={"message": RESUMED})
+def rewrite(connection: Connection, ledger: str, key: str) -> bool:
+    """See `Store.rewrite`."""
+    return connection.execute(_TOUCH, {"of_ledger": ledger, "of_key": key}).rowcount == 1
 
 
 def forgotten_before(connection: Connection) -> datetime | None:
@@ -124,10 +76,10 @@ def forgotten_before(connection: Connection) -> datetime | None:
 def move_horizon(connection: Connection, to: datetime) -> None:
     """Advance the horizon. It never moves back."""
     dialect = postgresql if connection.dialect.name == "postgresql" else sqlite
-    insert = dialect.insert(HORIZON).values(id=1, forgotten_before=to)
-    moved = insert.excluded.forgotten_before
+    first = dialect.insert(HORIZON).values(id=1, forgotten_before=to)
+    moved = first.excluded.forgotten_before
     connection.execute(
-        insert.on_conflict_do_update(
+        first.on_conflict_do_update(
             index_elements=[HORIZON.c.id],
             set_={"forgotten_before": moved},
             where=HORIZON.c.forgotten_before < moved,
@@ -147,15 +99,6 @@ def delete_forgotten(connection: Connection, *, before: datetime, limit: int) ->
     return connection.execute(delete(BARRIER).where(tuple_(BARRIER.c.ledger, BARRIER.c.key).in_(oldest))).rowcount
 
 
-def set_lock_timeout(connection: Connection, limit: timedelta) -> None:
-    """On PostgreSQL, lower `lock_timeout` to `limit` for this transaction."""
-    if connection.dialect.name == "postgresql":
-        limit_ms = max(1, int(limit / timedelta(milliseconds=1)))
-        connection.execute(_SET_LOCK_TIMEOUT, {"limit": f"{limit_ms}ms"})
-
-
-_SET_LOCK_TIMEOUT: Executable = text(
-    "SELECT set_config('lock_timeout', CASE WHEN current_setting('lock_timeout')::interval "
-    "BETWEEN interval '1 ms' AND CAST(CAST(:limit AS text) AS interval) THEN current_setting('lock_timeout') "
-    "ELSE CAST(:limit AS text) END, true)"
-)
+def set_lock_timeout(connection: Connection, limit: str) -> None:
+    """See `Store.set_lock_timeout`."""
+    connection.execute(_SET_LOCK_TIMEOUT, {"limit": limit})

@@ -15,12 +15,13 @@ except ImportError as error:
         name="sqlalchemy",
     ) from error
 
-from amends.outbox.errors import OutboxUseError, PublishError, PublisherUnavailableError
-from amends.outbox.event import Event
+from amends._outbox.errors import OutboxUseError, PublishError, PublisherUnavailableError
+from amends._outbox.event import Event
+from amends._outbox.options import RelayOptions
+from amends._outbox.publisher import Publisher
+from amends._outbox.rows import PAYLOAD_LIMIT_BYTES
 from amends.outbox.memory import MemoryPublisher
-from amends.outbox.options import RelayOptions
-from amends.outbox.publisher import Publisher
-from amends.outbox.publishing import PAYLOAD_LIMIT_BYTES, publish
+from amends.outbox.publishing import publish
 from amends.outbox.relay import Relay
 from amends.outbox.starts import start_saga
 from amends.outbox.tables import TABLES

@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends.barrier.replication import commit_replicated
+from amends.barrier.databases import commit_replicated
+from amends.outbox.statements import SessionRelayStore
 from amends.outbox.tables import OUTBOX
-from amends.outbox.writing import check_database
+from amends.outbox.writing import check_database, translate_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from amends._outbox.store import RelayStore
 
 T = TypeVar("T")
 
@@ -22,7 +25,7 @@ Sessions: TypeAlias = "sessionmaker[Any] | async_sessionmaker[Any]"  # Any: the 
 
 
 class Database:
-    """Runs transactions for one relay. Sync sessions run in a dedicated thread."""
+    """A `RelayDatabase` on SQLAlchemy. Sync sessions run in a dedicated thread."""
 
     def __init__(self, sessions: Sessions) -> None:
         session = sessions()  # never used, so it opens no connection
@@ -35,7 +38,7 @@ class Database:
         """Whether the sessions are sync and therefore not tied to an event loop."""
         return isinstance(self._sessions, sessionmaker)
 
-    async def run(self, work: Callable[[Session], T]) -> T:
+    async def run(self, work: Callable[[RelayStore], T]) -> T:
         """Run `work` in one transaction. Database errors propagate."""
         if isinstance(self._sessions, async_sessionmaker):
             async with self._sessions() as session:
@@ -43,18 +46,22 @@ class Database:
                 return result
         return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_sync, self._sessions, work)
 
+    def explain(self, problem: Exception) -> Exception:
+        """See `RelayDatabase`."""
+        return translate_error(problem)
+
     def close(self) -> None:
         """Wait for the running transaction and stop the thread."""
         self._thread.shutdown()
 
     @staticmethod
-    def _run_sync(sessions: sessionmaker[Any], work: Callable[[Session], T]) -> T:  # Any: as above
+    def _run_sync(sessions: sessionmaker[Any], work: Callable[[RelayStore], T]) -> T:  # Any: as above
         with sessions() as session:
             return _transact(session, work)
 
 
-def _transact(session: Session, work: Callable[[Session], T]) -> T:
+def _transact(session: Session, work: Callable[[RelayStore], T]) -> T:
     session.begin()
-    result = work(session)
+    result = work(SessionRelayStore(session))
     commit_replicated(session, session.connection(bind_arguments={"clause": OUTBOX}))
     return result

@@ -10,29 +10,27 @@ Each pending event remembers its enclosing savepoints, and a rollback of any of 
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, cast
 
 from sqlalchemy import BigInteger, bindparam, event, func, insert, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from amends.outbox.errors import OutboxUseError
+from amends._outbox.errors import OutboxUseError
+from amends._outbox.store import wake_relays
 from amends.outbox.tables import OUTBOX, RELAY
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
     from sqlalchemy.orm import SessionTransaction
 
-Row: TypeAlias = dict[str, Any]
+    from amends._outbox.rows import Row
 
 DATABASES = ("postgresql", "sqlite")
 UNDEFINED_TABLE = "42P01"  # SQLSTATE
 
 _INFO = "amends_outbox"
-
-commit_listeners: set[Callable[[], None]] = set()
-"""Called from the committing thread after events commit, so that local relays need not poll."""
 
 
 class _Pending:
@@ -138,8 +136,7 @@ def _before_commit(session: Session) -> None:
 
 def _after_commit(session: Session) -> None:
     if not session.in_nested_transaction() and _pending(session).written:
-        for wake in tuple(commit_listeners):
-            wake()
+        wake_relays()
 
 
 def _after_rollback(session: Session, ended: SessionTransaction) -> None:

@@ -117,6 +117,7 @@ class CallState:
     guard: Guard | SyncGuard | None = None
     served: ServedCall | None = None  # None if a test calls the handler directly
     stored_action: StoredAction | None = None
+    thread_id: int | None = None  # of a sync handler
     writes: RemoteWrites | None = None
 
 

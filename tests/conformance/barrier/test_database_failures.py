@@ -25,6 +25,7 @@ class LostError(Exception):
     """The connection broke in a commit."""
 
 
+@pytest.mark.sqlalchemy
 async def test_lost_commit_acknowledgement(stage: Stage) -> None:
     """S2: the outcome is unknown, and the retry gets the original response."""
 
@@ -39,6 +40,7 @@ async def test_lost_commit_acknowledgement(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1"]
 
 
+@pytest.mark.sqlalchemy
 async def test_lost_commit(stage: Stage) -> None:
     """S2: the outcome is unknown, and the retry does the work."""
 
@@ -65,6 +67,7 @@ async def test_commit_blocked_by_sqlite_reader(sqlite_url: str) -> None:
         assert rig.effects() == ["s-1"]
 
 
+@pytest.mark.sqlalchemy
 async def test_unrecorded_rejection_is_unknown(stage: Stage) -> None:
     """S4: an unsealed rejection would let a delayed duplicate run."""
 
@@ -79,6 +82,7 @@ async def test_unrecorded_rejection_is_unknown(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("call", ["undo", "find"])
+@pytest.mark.sqlalchemy
 async def test_unrecorded_tombstone_is_unknown(stage: Stage, call: str) -> None:
     """S4, F04."""
     calls = {"undo": stage.undo, "find": stage.find}
@@ -125,6 +129,7 @@ class NotReadyError(Exception):
 
 
 @pytest.mark.parametrize("problem", [ConnectionRefusedError(111, "Connect call failed"), NotReadyError()], ids=repr)
+@pytest.mark.sqlalchemy
 async def test_unwrapped_connect_error_is_not_executed(rig: Rig, problem: Exception) -> None:
     """L1."""
 
@@ -143,6 +148,7 @@ async def test_unwrapped_connect_error_is_not_executed(rig: Rig, problem: Except
 
 
 @pytest.mark.parametrize("call", ["do", "undo", "find"])
+@pytest.mark.sqlalchemy
 async def test_missing_tables_are_explained(stage: Stage, call: str, caplog: pytest.LogCaptureFixture) -> None:
     with stage.rig.outside.begin() as connection:
         connection.execute(text("ALTER TABLE amends_barrier RENAME TO elsewhere"))
@@ -155,6 +161,7 @@ async def test_missing_tables_are_explained(stage: Stage, call: str, caplog: pyt
     assert "barrier.TABLES.create_all(engine)" in caplog.text
 
 
+@pytest.mark.sqlalchemy
 async def test_autocommit_is_refused(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
     stage.rig.sessions.configure(bind=stage.rig.autocommitting())
@@ -164,6 +171,7 @@ async def test_autocommit_is_refused(stage: Stage, caplog: pytest.LogCaptureFixt
     assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
 
 
+@pytest.mark.sqlalchemy
 async def test_exhausted_pool_is_not_executed(rig: Rig) -> None:
     url = rig.outside.url.render_as_string(hide_password=False)
     async with (

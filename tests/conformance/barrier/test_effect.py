@@ -8,6 +8,7 @@ import pytest
 from amends import Rejected, TryLater
 from amends.barrier import EffectState
 from shop.payments.v1.payments_pb2 import AuthorizeResponse, VoidResponse
+from tests.support.barrier.django_rig import DjangoEffects
 from tests.support.barrier.effects import Rig
 
 MADE, VOIDED = AuthorizeResponse(authorization_id="auth-1"), VoidResponse()
@@ -22,12 +23,15 @@ def declined() -> Rejected:
     return Rejected("card declined", reason="CARD_DECLINED")
 
 
-@pytest.fixture(params=["sqlite-loop", "sqlite-threads", "postgresql-loop"])
+DJANGO = [pytest.param(name, marks=pytest.mark.slow) for name in ("sqlite-loop-django", "postgresql-threads-django")]
+
+
+@pytest.fixture(params=["sqlite-loop", "sqlite-threads", "postgresql-loop", *DJANGO])
 def rig(request: pytest.FixtureRequest) -> Rig:
     """A database with the barrier's tables, and handlers of each kind."""
-    name, _, handlers = request.param.partition("-")
+    name, handlers, *django = request.param.split("-")
     url: str = request.getfixturevalue("sqlite_url" if name == "sqlite" else "empty_postgres")
-    return Rig(url, threaded=handlers == "threads")
+    return (DjangoEffects if django else Rig)(url, threaded=handlers == "threads")
 
 
 async def test_a_known_key_is_answered_from_its_row(rig: Rig) -> None:

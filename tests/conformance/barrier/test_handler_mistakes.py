@@ -92,6 +92,7 @@ async def test_second_block_is_refused(stage: Stage, caplog: pytest.LogCaptureFi
     assert "this call has a barrier already" in caplog.text
 
 
+@pytest.mark.sqlalchemy
 async def test_handler_cannot_commit(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
 
@@ -106,6 +107,7 @@ async def test_handler_cannot_commit(stage: Stage, caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.parametrize("ended", [Session.rollback, Session.close, Session.reset])
+@pytest.mark.sqlalchemy
 async def test_ended_transaction_is_detected(stage: Stage, ended: object, caplog: pytest.LogCaptureFixture) -> None:
     """S2: later work would have no barrier row."""
 
@@ -152,6 +154,7 @@ async def test_savepoints_are_allowed(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1"]
 
 
+@pytest.mark.sqlalchemy
 async def test_before_commit_hook_joins_the_transaction(stage: Stage) -> None:
 
     def body(session: Session) -> pb.DoResponse:

@@ -18,6 +18,7 @@ from tests.support.barrier.stage import Rig, Stage, Step, rig_at, staged
 STEP = Step(saga_id="s-1")
 
 
+@pytest.mark.sqlalchemy
 async def test_outside_of_a_handler(rig: Rig) -> None:
     """S2."""
     with pytest.raises(barrier.BarrierUseError, match="only inside the handler"):
@@ -26,6 +27,7 @@ async def test_outside_of_a_handler(rig: Rig) -> None:
         barrier.before_commit(lambda session: None)
 
 
+@pytest.mark.sqlalchemy
 async def test_inside_step_context(rig: Rig) -> None:
     """S2."""
     with (
@@ -35,6 +37,7 @@ async def test_inside_step_context(rig: Rig) -> None:
         await entered(rig)
 
 
+@pytest.mark.sqlalchemy
 async def test_sync_sessionmaker_in_async_handler(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     """L2: it would block the event loop."""
     if rig.plain:
@@ -45,6 +48,7 @@ async def test_sync_sessionmaker_in_async_handler(rig: Rig, caplog: pytest.LogCa
     assert "would block every other call" in caplog.text
 
 
+@pytest.mark.sqlalchemy
 async def test_transaction_in_a_lookup(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     """S4."""
     assert (await stage.do(STEP, direction="lookup")).code is grpc.StatusCode.UNKNOWN
@@ -52,6 +56,7 @@ async def test_transaction_in_a_lookup(stage: Stage, caplog: pytest.LogCaptureFi
     assert stage.rig.rows() == {}
 
 
+@pytest.mark.sqlalchemy
 async def test_lookup_in_an_action(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     """S4."""
     assert (await stage.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
@@ -66,6 +71,7 @@ async def test_swallowed_lookup_failure_is_unknown(stage: Stage) -> None:
     assert (await stage.find(STEP)).code is grpc.StatusCode.NOT_FOUND
 
 
+@pytest.mark.sqlalchemy
 async def test_unsupported_database(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
     stage.rig.engine.dialect.name = "mariadb"
@@ -111,6 +117,7 @@ async def test_wrong_kind_of_with_statement():
             pass
 
 
+@pytest.mark.sqlalchemy
 async def test_async_before_commit_hook_is_refused(stage, caplog):
     """S2: it would never be awaited, and the call would commit without its work."""
     stage.handlers.do = lambda session: barrier.before_commit(entered)

@@ -45,6 +45,7 @@ async def test_v12_purged_step_is_unknown(stage: Stage) -> None:
     assert stage.rig.rows() == {"s-young/do/action": "done"}
 
 
+@pytest.mark.sqlalchemy
 async def test_v12_a_purge_between_the_two_claims_of_a_compensation(stage: Stage) -> None:
     """V12, S4: the action's missing row must not be read as "nothing to undo"."""
     if not stage.rig.on_postgres:

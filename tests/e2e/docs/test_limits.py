@@ -4,7 +4,7 @@ import re
 
 from amends import _batching, _bulk, _metadata, _payload_json
 from amends._client import transport
-from amends.outbox import publishing
+from amends._outbox.rows import HEADERS_LIMIT_BYTES, PAYLOAD_LIMIT_BYTES
 from amends_coordinator.core import text
 from amends_coordinator.core.model import client, plan, saga
 from amends_coordinator.definitions.bindings import targets
@@ -67,7 +67,7 @@ LIMITS = {
     "Buckets of `GetSagaStatistics`": [statistics.MAX_BUCKETS],
     "Services of a participant": [validation.SERVICE_COUNT_LIMIT],
     "Headers of a static participant": [static_requests.HEADER_COUNT_LIMIT],
-    "An event's payload, and its headers": [publishing.PAYLOAD_LIMIT_BYTES, publishing.HEADERS_LIMIT_BYTES],
+    "An event's payload, and its headers": [PAYLOAD_LIMIT_BYTES, HEADERS_LIMIT_BYTES],
 }
 
 

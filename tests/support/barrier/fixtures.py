@@ -14,7 +14,8 @@ from tests.support.combinations import combinations
 from tests.support.postgres import PostgresServer
 
 RIGS = combinations(
-    ("sqlite-async", "sqlite-plain", "postgresql-async", "postgresql-plain"), short=("sqlite-plain", "postgresql-async")
+    ("sqlite-async", "sqlite-plain", "sqlite-django", "postgresql-async", "postgresql-plain", "postgresql-django"),
+    short=("sqlite-plain", "postgresql-async"),
 )
 
 
@@ -50,8 +51,14 @@ def sqlite_url(tmp_path: Path) -> str:
 
 @pytest_asyncio.fixture(params=RIGS)
 async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
-    """A database with its tables, empty, and one kind of session."""
+    """A database with its tables, empty, and one kind of session or Django."""
     name: str = request.param
     url: str = request.getfixturevalue("empty_postgres" if name.startswith("postgresql") else "sqlite_url")
-    async with rig_at(url, plain=name.endswith("plain")) as rig:
+    if name.endswith("django"):
+        from tests.support.barrier.django_rig import django_rig_at
+
+        opened = django_rig_at(url)
+    else:
+        opened = rig_at(url, plain=name.endswith("plain"))
+    async with opened as rig:
         yield rig

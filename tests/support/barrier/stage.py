@@ -195,12 +195,15 @@ class PlainBarred(BarrierServiceServicer):
         except self._handlers.swallowed:
             return pb.DoResponse()
 
+    def block(self) -> Any:
+        return barrier.transaction(self.sessions)
+
     def _guarded(self, body: Body, response: type[ResponseT], context: grpc.ServicerContext) -> ResponseT:
         self._handlers.begun += 1
         returned: Message = response()
         try:
             for _ in range(self._handlers.blocks):
-                with barrier.transaction(self.sessions) as session:
+                with self.block() as session:
                     returned = body(session)
         except self._handlers.swallowed:
             return response()

@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from amends._threads import ThreadPool
+from amends.participant._dispatch import django_connections
 from amends.participant._wire import log
 from amends.participant.context import StepContext
 
@@ -48,12 +49,17 @@ class CallsInFlight:
                 idle.set_result(None)
 
     async def wait_idle(self, timeout_s: float) -> bool:
-        """Wait until no call is running. Return False on timeout."""
+        """Wait until no call is running. Return False on timeout.
+
+        This is every server's last step, so it also closes the Django connections that handlers have left open.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 await asyncio.wrap_future(self._idle())
         except TimeoutError:
             return False
+        finally:
+            await django_connections.close_all()
         return True
 
     def wait_idle_in_thread(self, timeout_s: float) -> bool:
@@ -62,6 +68,8 @@ class CallsInFlight:
             self._idle().result(timeout_s)
         except TimeoutError:
             return False
+        finally:
+            django_connections.close_idle()
         return True
 
     def _idle(self) -> Future[None]:
@@ -216,6 +224,7 @@ class HandlerThreads:
     def close(self) -> None:
         """Drop queued work and accept no more. Running handlers continue."""
         self._pool.shutdown(wait=False, cancel_futures=True)
+        django_connections.close_idle()
 
 
 def run_sync(work: Coroutine[Any, Any, T]) -> T:

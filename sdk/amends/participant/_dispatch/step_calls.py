@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import threading
 from collections.abc import Awaitable, Coroutine
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, cast
@@ -30,6 +31,7 @@ import grpc
 
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
+from amends.participant._dispatch import django_connections
 from amends.participant._dispatch.call import Call
 from amends.participant._dispatch.concurrency import (
     CallsInFlight,
@@ -129,7 +131,7 @@ class StepCalls:
     async def _invoke(self, call: Call, step: StepContext | None) -> Verdict:
         """Run the handler and convert its exceptions to statuses."""
         try:
-            return await _run(call, step)
+            return await (_run_with_django if django_connections.is_configured() else _run)(call, step)
         except Rejected as rejection:
             return wire.rejected(rejection, participant=self.participant)
         except TryLater as later:
@@ -157,6 +159,14 @@ def _must_propagate(error: BaseException, call: Call) -> bool:
     return not isinstance(error, asyncio.CancelledError) or (task is not None and task.cancelling() > 0)
 
 
+async def _run_with_django(call: Call, step: StepContext | None) -> Verdict:
+    if call.method.sync:
+        with django_connections.around_sync_call():
+            return await _run(call, step)
+    async with django_connections.around_async_call():
+        return await _run(call, step)
+
+
 async def _run(call: Call, step: StepContext | None) -> Verdict:
     """Run the handler, then let its guard commit or roll back."""
     returned: object = None
@@ -178,6 +188,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
 
 
 async def _run_handler(call: Call, step: StepContext | None) -> object:
+    if step is not None and call.method.sync:
+        step.state.thread_id = threading.get_ident()
     with nullcontext() if step is None else step_context(step):
         returned = call.method.behaviour(call.message, call.executor.context)
         if not inspect.isawaitable(returned):

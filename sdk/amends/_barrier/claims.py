@@ -11,19 +11,17 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from amends._barrier import terms
+from amends._barrier.errors import BarrierUseError, UndecidedError
+from amends._barrier.rules import Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends._metadata import fit_metadata
-from amends.barrier import statements, terms
-from amends.barrier.errors import BarrierUseError, UndecidedError
-from amends.barrier.rules import Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends.participant import _wire as wire
 from amends.participant._guards import Answer
 from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext, is_rejection
 from amends.participant.errors import Rejected, with_code
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection
-
-    from amends.barrier.statements import Row
+    from amends._barrier.store import Row, Store
     from amends.participant._guards import Verdict
 
 NEVER_PURGED = timedelta(minutes=10)
@@ -103,88 +101,88 @@ class Claim:
     row: Row | None
 
 
-def claim(connection: Connection, call: GuardedCall) -> Claim:
+def claim(store: Store, call: GuardedCall) -> Claim:
     """Claim the call's rows at the start of a transaction. After `RUN`, the call's own row is `running`.
 
     Raises:
         UndecidedError: the key was used for another request, or its row may have been purged.
     """
     if call.step.direction is Direction.ACTION:
-        return _claim_replay(connection, call) if terms.is_replay(call.step) else _claim_action(connection, call)
+        return _claim_replay(store, call) if terms.is_replay(call.step) else _claim_action(store, call)
     if call.step.direction is Direction.COMPENSATION:
-        return _claim_compensation(connection, call)
-    return _claim_lookup(connection, call)
+        return _claim_compensation(store, call)
+    return _claim_lookup(store, call)
 
 
-def _claim_action(connection: Connection, call: GuardedCall) -> Claim:
+def _claim_action(store: Store, call: GuardedCall) -> Claim:
     """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
-    own = _claim_own(connection, call, Query.ACTION)
+    own = _claim_own(store, call, Query.ACTION)
     if own.row is None or own.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
         return own
     if not terms.is_provisional(call.step, own.row):
         return own
-    return Claim(Rule.RUN, None) if statements.reopen(connection, call.step.ledger, own.row) else Claim(Rule.WAIT, None)
+    return Claim(Rule.RUN, None) if store.reopen(call.step.ledger, own.row) else Claim(Rule.WAIT, None)
 
 
-def _claim_replay(connection: Connection, call: GuardedCall) -> Claim:
+def _claim_replay(store: Store, call: GuardedCall) -> Claim:
     """A replay never runs the block. It leaves a tombstone if the action has no row."""
-    own = _claim_own(connection, call, Query.ACTION, RowState.NULL)
+    own = _claim_own(store, call, Query.ACTION, RowState.NULL)
     return replace(own, rule={Rule.RUN: Rule.REFUSE_LATE, Rule.RESUME: Rule.NO_RESULT}.get(own.rule, own.rule))
 
 
-def _claim_compensation(connection: Connection, call: GuardedCall) -> Claim:
+def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
     """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
-    step, own = call.step, _claim_own(connection, call, Query.UNDO)
+    step, own = call.step, _claim_own(store, call, Query.UNDO)
     happened = terms.is_known_to_have_happened(step)
     if own.rule is Rule.REPEAT and happened:  # an older barrier may have skipped the undo and stored that as done
-        action = statements.read(connection, step.ledger, call.action_key)
+        action = store.read(step.ledger, call.action_key)
         if action is not None and action.state in {RowState.NULL, RowState.REJECTED}:
             return Claim(Rule.UNRECORDED, None)
     if own.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
         return own
-    action = statements.claim_or_read(connection, call.tombstone(RowState.NULL))
+    action = store.claim_or_read(call.tombstone(RowState.NULL))
     if action is None:
-        check_not_purged(connection, call)  # again: a purge may have run since the first claim
+        check_not_purged(store, call)  # again: a purge may have run since the first claim
     rule = rule_for(Query.UNDONE_ACTION, action.state if action is not None else RowState.NEVER)
     if action is not None and terms.was_declined(step, action):
         rule = Rule.UNRECORDED if happened else Rule.NOTHING
     elif rule is Rule.NOTHING and happened:
-        return _claim_unrecorded(connection, call, RowState.NULL if action is None else action.state)
+        return _claim_unrecorded(store, call, RowState.NULL if action is None else action.state)
     if rule is Rule.NOTHING:
         done = {"state": RowState.DONE.value, "response": b""}
-        statements.transition(connection, step.ledger, step.key, was=RowState.RUNNING, values=done)
+        store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
     return Claim(rule, action)
 
 
-def _claim_unrecorded(connection: Connection, call: GuardedCall, state: RowState) -> Claim:
+def _claim_unrecorded(store: Store, call: GuardedCall, state: RowState) -> Claim:
     """Undo an action that ran without this barrier, or refuse. `undone` tells that from a skipped compensation."""
     if not terms.may_undo_unrecorded(call.step):
         return Claim(Rule.UNRECORDED, None)
     ledger, undone = call.step.ledger, {"state": RowState.UNDONE.value}
-    statements.transition(connection, ledger, call.action_key, was=state, values=undone)
-    return Claim(Rule.RUN, statements.read(connection, ledger, call.action_key))
+    store.transition(ledger, call.action_key, was=state, values=undone)
+    return Claim(Rule.RUN, store.read(ledger, call.action_key))
 
 
-def _claim_lookup(connection: Connection, call: GuardedCall) -> Claim:
+def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
     """Insert a tombstone unless the action has a row. The lookup of a retriable step only reads."""
     query = lookup_of(call.step.kind)
     if query is Query.RETRIABLE_LOOKUP:
-        row = statements.read(connection, call.step.ledger, call.action_key)
+        row = store.read(call.step.ledger, call.action_key)
     else:
-        row = statements.claim_or_read(connection, call.tombstone(RowState.NULL))
+        row = store.claim_or_read(call.tombstone(RowState.NULL))
     if row is None:
-        check_not_purged(connection, call)
+        check_not_purged(store, call)
     return Claim(rule_for(query, row.state if row is not None else RowState.NEVER), row)
 
 
-def check_not_purged(connection: Connection, call: GuardedCall) -> None:
+def check_not_purged(store: Store, call: GuardedCall) -> None:
     """Raise `UndecidedError` if a missing row may have been purged.
 
     Call it after the claim, because a purge advances the horizon before it deletes.
     """
     if call.step_time > datetime.now(UTC) - NEVER_PURGED:
         return
-    horizon = statements.forgotten_before(connection)
+    horizon = store.forgotten_before()
     if horizon is not None and call.step_time < horizon:
         raise UndecidedError(
             f"step {call.step.step} of saga {call.step.saga_id} ({call.step_time.isoformat()}) is too old to know its "
@@ -192,10 +190,10 @@ def check_not_purged(connection: Connection, call: GuardedCall) -> None:
         )
 
 
-def _claim_own(connection: Connection, call: GuardedCall, query: Query, state: RowState = RowState.RUNNING) -> Claim:
-    row = statements.claim_or_read(connection, call.own_row(state))
+def _claim_own(store: Store, call: GuardedCall, query: Query, state: RowState = RowState.RUNNING) -> Claim:
+    row = store.claim_or_read(call.own_row(state))
     if row is None:
-        check_not_purged(connection, call)
+        check_not_purged(store, call)
         return Claim(rule_for(query, RowState.NEVER), None)
     if row.request_hash is not None and row.request_hash != call.request_hash:
         raise UndecidedError(
@@ -205,11 +203,11 @@ def _claim_own(connection: Connection, call: GuardedCall, query: Query, state: R
     return Claim(rule_for(query, row.state), row)
 
 
-def prepare_reply(connection: Connection, claimed: Claim, call: GuardedCall) -> tuple[Verdict | None, bool]:
+def prepare_reply(store: Store, claimed: Claim, call: GuardedCall) -> tuple[Verdict | None, bool]:
     """Return the claim's verdict, and whether to commit before it is sent. Touches a row that the verdict rests on."""
     verdict, row = verdict_of(claimed, call), claimed.row
     if row is not None and (claimed.rule in _REST_ON_ROW or is_lookup_of_undone(row, call)):
-        statements.touch(connection, call.step.ledger, row.key)
+        store.touch(call.step.ledger, row.key)
         return verdict, True
     return verdict, claimed.rule in MUST_COMMIT
 
@@ -236,7 +234,8 @@ def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
         case Rule.RESUME:
             return wire.aborted(
                 f"step {call.step.step} of saga {call.step.saga_id} started an effect outside the database, and only "
-                f"its provider knows the outcome: use barrier.effect in the {call.step.direction}"
+                f"its provider knows the outcome: use barrier.effect or amends.django.effect in the "
+                f"{call.step.direction}"
             )
         case Rule.WAIT:
             return wire.aborted(

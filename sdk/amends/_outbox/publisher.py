@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from amends.outbox.event import Event
+    from amends._outbox.event import Event
 
 
 class Publisher(Protocol):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from datetime import timedelta
 
-from amends.outbox.errors import OutboxUseError
+from amends._outbox.errors import OutboxUseError
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

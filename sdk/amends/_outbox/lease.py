@@ -24,17 +24,16 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from amends.outbox import statements
-from amends.outbox.errors import PublishError, PublisherUnavailableError
-from amends.outbox.options import delay_s, outage_delay_s, should_warn
+from amends._outbox.errors import PublishError, PublisherUnavailableError
+from amends._outbox.options import delay_s, outage_delay_s, should_warn
+from amends._outbox.store import storable_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends.outbox.database import Database
-    from amends.outbox.options import RelayOptions
-    from amends.outbox.publisher import Publisher
-    from amends.outbox.statements import WaitingEvent
+    from amends._outbox.options import RelayOptions
+    from amends._outbox.publisher import Publisher
+    from amends._outbox.store import RelayDatabase, WaitingEvent
 
 log = logging.getLogger("amends.outbox")
 
@@ -72,7 +71,7 @@ class RelayLease:
         *,
         holder: str,
         lease_end: float,
-        database: Database,
+        database: RelayDatabase,
         publisher: Publisher,
         options: RelayOptions,
         signal: asyncio.Event,
@@ -117,7 +116,7 @@ class RelayLease:
         requested_at = self._now()
         if self._lease_end - requested_at > self._lease_s * 2 / 3:
             return
-        if not await self._database.run(lambda session: statements.acquire_lease(session, self._holder, self._lease_s)):
+        if not await self._database.run(lambda store: store.acquire_lease(self._holder, self._lease_s)):
             raise LeaseLostError
         self._lease_end = requested_at + self._lease_s
 
@@ -131,9 +130,7 @@ class RelayLease:
         without = self._batches.keys() | self._held.keys()
         limit = self._options.batch_size
         retrying = max(1, self._options.keys_at_once // 2) - sum(batch.retrying for batch in self._batches.values())
-        waiting = await self._database.run(
-            lambda session: statements.next_events(session, without, limit, refused=retrying > 0)
-        )
+        waiting = await self._database.run(lambda store: store.next_events(without, limit, refused=retrying > 0))
         by_key: defaultdict[str, list[WaitingEvent]] = defaultdict(list)
         for each in waiting:
             by_key[each.event.key].append(each)
@@ -178,7 +175,7 @@ class RelayLease:
         self._note_delivered()
         if self._delivered:
             numbers = frozenset(self._delivered)
-            await self._database.run(lambda session: statements.delete_events(session, numbers))
+            await self._database.run(lambda store: store.delete_events(numbers))
             self._delivered -= numbers
         for key, batch in ended.items():
             if batch.refused is not None:
@@ -206,7 +203,7 @@ class RelayLease:
             wait_s,
             error,
         )
-        await self._database.run(lambda session: statements.record_failure(session, refused.number, error))
+        await self._database.run(lambda store: store.record_failure(refused.number, storable_error(error)))
         self._held[key] = self._now() + wait_s
 
     def _wait_for_the_broker(self, problem: PublisherUnavailableError) -> None:

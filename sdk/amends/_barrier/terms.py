@@ -11,7 +11,7 @@ from amends.participant.context import IF_UNRECORDED, POLL_UNTIL, REJECTED_IF, R
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from amends.barrier.statements import Row
+    from amends._barrier.store import Row
     from amends.participant.context import StepContext
 
 

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from amends.barrier.errors import UndecidedError
+from amends._barrier.errors import UndecidedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Connection
-    from sqlalchemy.orm import Session
 
 STANDBY_WAIT = "SyncRepWaitForLSN"
 """The server function that sends the warning, which has no SQLSTATE of its own and a localised text."""
@@ -23,35 +21,36 @@ NOTICES_KEPT = 50
 _BELOW_WARNING = ("NOTICE:", "INFO:", "LOG:", "DEBUG:")
 
 
-def commit_replicated(session: Session, connection: Connection) -> None:
-    """Commit the session. Raises `UndecidedError` if the wait for a synchronous standby was cancelled."""
-    if connection.dialect.name != "postgresql":
-        session.commit()
-        return
-    waits: _CancelledWaits | None = connection.info.get(_CancelledWaits)
-    if waits is None:
-        waits = connection.info[_CancelledWaits] = _CancelledWaits(connection)
-    if waits.hidden:
-        connection.exec_driver_sql("SET LOCAL client_min_messages = warning")
-    before = waits.count
-    session.commit()
-    if waits.count != before:
-        raise UndecidedError("no synchronous standby has confirmed the commit, so a failover may lose it; retry later")
+class CancelledWaits:
+    """Counts the warnings of one driver connection.
 
+    Args:
+        driver: the connection of psycopg, psycopg2, asyncpg or pg8000.
+        execute: runs SQL in the open transaction, and returns its first value if it has one.
+    """
 
-class _CancelledWaits:
-    """Counts one connection's warnings. `hidden` means that its settings suppress them."""
-
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, driver: Any, execute: Callable[[str], object]) -> None:
         self.count = 0
-        self.hidden = connection.exec_driver_sql("SHOW client_min_messages").scalar() == "error"
-        driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the driver's connection
+        self._hidden = execute("SHOW client_min_messages") == "error"
         if hasattr(driver, "add_notice_handler"):
             driver.add_notice_handler(self._on_psycopg_notice)
         elif hasattr(driver, "add_log_listener"):
             driver.add_log_listener(self._on_asyncpg_message)
         elif hasattr(driver, "notices"):
             driver.notices = _Notices(self._on_listed_notice)
+
+    def before_commit(self, execute: Callable[[str], object]) -> None:
+        """Reset the count, and make sure that the transaction's settings let the warning through."""
+        if self._hidden:
+            execute("SET LOCAL client_min_messages = warning")
+        self.count = 0
+
+    def after_commit(self) -> None:
+        """Raise `UndecidedError` if the commit's wait for a synchronous standby was cancelled."""
+        if self.count:
+            raise UndecidedError(
+                "no synchronous standby has confirmed the commit, so a failover may lose it; retry later"
+            )
 
     def _on_psycopg_notice(self, notice: Any) -> None:
         self.count += notice.source_function == STANDBY_WAIT

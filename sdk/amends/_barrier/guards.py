@@ -1,55 +1,33 @@
 """The life cycle shared by `transaction`, `effect` and `lookup`.
 
-Each implements `GuardedWork` once, for a blocking `Session`. `AsyncBlock` and `SyncBlock` own the sessions and connect
-the work to the participant's dispatcher (see `amends.participant._guards`).
+Each implements `GuardedWork` once, for a blocking `Store`. `AsyncBlock` and `SyncBlock` own the stores and connect the
+work to the participant's dispatcher (see `amends.participant._guards`).
 """
 
 from __future__ import annotations
 
-import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from contextlib import closing
+from typing import Any, Generic, NoReturn, TypeVar
 
 from google.protobuf.message import Message
-from sqlalchemy import Connection
-from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
 
-from amends.barrier.claims import GuardedCall
-from amends.barrier.databases import commit, connection_of, limit_lock_wait, run_within_deadline, translate_errors
-from amends.barrier.errors import BarrierUseError, UndecidedError
+from amends._barrier.claims import GuardedCall
+from amends._barrier.errors import BarrierUseError, UndecidedError
+from amends._barrier.store import AsyncStore, Store
 from amends.participant import _wire as wire
 from amends.participant._guards import Decided, Verdict
 from amends.participant.context import current_step
 from amends.participant.errors import NotInStep, Rejected, TryLater
 
 WorkT = TypeVar("WorkT", bound="GuardedWork")
+StoreT = TypeVar("StoreT", bound=Store)
+AsyncStoreT = TypeVar("AsyncStoreT", bound=AsyncStore)
 
 
-def before_commit(work: Callable[[Session], object]) -> None:
-    """Run `work` in the current call's transaction, just before the response is committed.
-
-    With `barrier.effect`, that is the transaction that records the effect as done.
-
-    Args:
-        work: A sync function that receives the `Session`. In an async handler it runs as in `AsyncSession.run_sync`.
-            It is skipped if the handler fails, and an exception from it rolls the transaction back.
-
-    Raises:
-        BarrierUseError: The call has no barrier, or `work` is not a sync function.
-    """
-    try:
-        guard = current_step().state.guard
-    except NotInStep:
-        guard = None
-    if not isinstance(guard, AsyncBlock | SyncBlock):
-        raise BarrierUseError(
-            "there is no barrier.transaction or barrier.effect to join: call this inside or after its block"
-        )
-    if inspect.iscoroutinefunction(work):
-        raise BarrierUseError(f"before_commit takes a sync function of one Session, got {work!r}")
-    guard.work.hooks.append(work)
+REPLY_MARGIN_S = 0.1
+"""A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
 
 
 class GuardedWork(ABC):
@@ -58,41 +36,43 @@ class GuardedWork(ABC):
     Attributes:
         verdict: the reply decided on entry, or None if the block runs.
         block_error: the exception that left the block, even if the handler caught it afterwards.
-        hooks: the `before_commit` functions.
+        hooks: functions that run in the transaction that stores the response.
     """
 
     def __init__(self, call: GuardedCall) -> None:
         self.call = call
         self.verdict: Verdict | None = None
         self.block_error: BaseException | None = None
-        self.hooks: list[Callable[[Session], object]] = []
+        self.hooks: list[Callable[[Store], object]] = []
         self._entered = False
 
-    def enter(self, session: Session) -> None:
+    def enter(self, store: Store) -> None:
         """Claim the key and set `verdict` if the block must not run."""
-        with translate_errors():
-            connection = connection_of(session)
-            limit_lock_wait(connection, self.call)
-            verdict, must_commit = self._claim(connection)
+        with store.translate_errors():
+            self._limit_lock_wait(store)
+            verdict, must_commit = self._claim(store)
         if must_commit:
-            commit(session)
+            store.commit()
         # Only after the commit: the dispatcher sends a verdict even if an exception follows.
         self.verdict, self._entered = verdict, verdict is None
 
     @abstractmethod
-    def _claim(self, connection: Connection) -> tuple[Verdict | None, bool]:
+    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
         """Return the verdict, if any, and whether to commit now."""
 
     @abstractmethod
-    def finish(self, session: Session, response: bytes, abort_reason: bytes | None) -> Verdict:
+    def finish(self, store: Store, response: bytes, abort_reason: bytes | None) -> Verdict:
         """Commit the response. After a database error the outcome is unknown."""
 
     @abstractmethod
-    def record(self, session: Session, refusal: Rejected) -> Verdict:
-        """Record a rejection if it is final, in a new session, and return the reply."""
+    def record(self, store: Store, refusal: Rejected) -> Verdict:
+        """Record a rejection if it is final, in a new store, and return the reply."""
 
-    def release(self, session: Session) -> None:  # noqa: B027 - most work holds nothing
-        """Stop watching a session that is about to close. A `scoped_session` gives it to later calls."""
+    def _limit_lock_wait(self, store: Store) -> None:
+        """Set a lock timeout for a thread, which cannot be cancelled."""
+        limit_s = _wait_limit_s(self.call)
+        if not store.cancellable and limit_s is not None and store.on_postgresql:
+            store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
 
     def _check_block_completed(self) -> None:
         if not self._entered:
@@ -106,29 +86,32 @@ class GuardedWork(ABC):
             ) from self.block_error
 
 
-class _Block:
+class Block:
+    """A guard that holds one `GuardedWork`."""
+
     work: GuardedWork
 
     @property
     def verdict(self) -> Verdict | None:
+        """See `Guard`."""
         return self.work.verdict
 
 
-class AsyncBlock(_Block):
+class AsyncBlock(Block, Generic[AsyncStoreT]):
     """The guard of an async handler."""
 
-    def __init__(self, sessions: Callable[[], AsyncSession]) -> None:
-        self._sessions, self._session = sessions, sessions()  # a session connects on first use
+    def __init__(self, stores: Callable[[], AsyncStoreT]) -> None:
+        self._stores, self.store = stores, stores()  # a store connects on first use
 
     async def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
         """Guard the current call. Raises `Decided` if the block must not run."""
         work = self.work = make(_attach(self, name))
         try:
-            await run_within_deadline(work.call, self._session, work.enter)
+            await _claim_in_time(self.store, work.enter, work.call)
         except UndecidedError as error:
             work.verdict = wire.aborted(str(error))
         if work.verdict is not None:
-            await self._close()
+            await self.store.close()
             raise Decided
         return work
 
@@ -145,44 +128,45 @@ class AsyncBlock(_Block):
         if isinstance(self.work.block_error, Rejected | TryLater):
             return await self._refuse(self.work.block_error)
         try:
-            return await self._session.run_sync(self.work.finish, response.SerializeToString(), abort_reason)
+            return await self.store.run(
+                lambda store: self.work.finish(store, response.SerializeToString(), abort_reason)
+            )
         finally:
-            await self._close()
+            await self.store.close()
 
     async def raised(self, fault: BaseException) -> Verdict | None:
         """Roll back, and record a rejection."""
         if isinstance(fault, Rejected):
             return await self._refuse(fault)
-        await self._close()
+        await self.store.close()
         return None
 
     async def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
-        await self._close()
+        await self.store.close()
         if isinstance(refusal, TryLater):
             return wire.try_later(refusal)
-        async with self._sessions() as session:
-            return await session.run_sync(self.work.record, refusal)
+        fresh = self._stores()
+        try:
+            return await fresh.run(lambda store: self.work.record(store, refusal))
+        finally:
+            await fresh.close()
 
-    async def _close(self) -> None:
-        self.work.release(self._session.sync_session)
-        await self._session.close()
 
-
-class SyncBlock(_Block):
+class SyncBlock(Block, Generic[StoreT]):
     """The guard of a sync handler."""
 
-    def __init__(self, sessions: Callable[[], Session]) -> None:
-        self._sessions, self._session = sessions, sessions()
+    def __init__(self, stores: Callable[[], StoreT]) -> None:
+        self._stores, self.store = stores, stores()
 
     def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
         """See `AsyncBlock.open`."""
         work = self.work = make(_attach(self, name))
         try:
-            work.enter(self._session)
+            work.enter(self.store)
         except UndecidedError as error:
             work.verdict = wire.aborted(str(error))
         if work.verdict is not None:
-            self._close()
+            self.store.close()
             raise Decided
         return work
 
@@ -198,31 +182,46 @@ class SyncBlock(_Block):
         """See `AsyncBlock.returned`."""
         if isinstance(self.work.block_error, Rejected | TryLater):
             return self._refuse(self.work.block_error)
-        try:
-            return self.work.finish(self._session, response.SerializeToString(), abort_reason)
-        finally:
-            self._close()
+        with closing(self.store):
+            return self.work.finish(self.store, response.SerializeToString(), abort_reason)
 
     def raised(self, fault: BaseException) -> Verdict | None:
         """See `AsyncBlock.raised`."""
         if isinstance(fault, Rejected):
             return self._refuse(fault)
-        self._close()
+        self.store.close()
         return None
 
     def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
-        self._close()
+        self.store.close()
         if isinstance(refusal, TryLater):
             return wire.try_later(refusal)
-        with self._sessions() as session:
-            return self.work.record(session, refusal)
-
-    def _close(self) -> None:
-        self.work.release(self._session)
-        self._session.close()
+        with closing(self._stores()) as fresh:
+            return self.work.record(fresh, refusal)
 
 
-def _attach(guard: AsyncBlock | SyncBlock, name: str) -> GuardedCall:
+def current_block() -> Block | None:
+    """Return the barrier that the current call has opened, if any."""
+    try:
+        guard = current_step().state.guard
+    except NotInStep:
+        return None
+    return guard if isinstance(guard, Block) else None
+
+
+async def _claim_in_time(store: AsyncStore, work: Callable[[Store], None], call: GuardedCall) -> None:
+    if not await store.claim(work, _wait_limit_s(call)):
+        raise UndecidedError(
+            f"timed out claiming key {call.step.key}: a copy of this call is running, or the database is slow"
+        )
+
+
+def _wait_limit_s(call: GuardedCall) -> float | None:
+    remaining_s = call.step.time_remaining()
+    return None if remaining_s is None else max(remaining_s - min(REPLY_MARGIN_S, remaining_s / 4), 0.001)
+
+
+def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
     """Make `guard` the guard of the current call. `name` is the public function, for error messages."""
     try:
         step = current_step()

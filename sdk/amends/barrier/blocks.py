@@ -1,0 +1,50 @@
+"""The barrier's guards on SQLAlchemy sessions, and `before_commit`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import cast
+
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from amends._barrier.errors import BarrierUseError
+from amends._barrier.guards import AsyncBlock, SyncBlock, current_block
+from amends.barrier.databases import AsyncSessionStore, SessionStore
+
+
+class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
+    """The guard of an async handler."""
+
+    def __init__(self, sessions: Callable[[], AsyncSession]) -> None:
+        super().__init__(lambda: AsyncSessionStore(sessions()))
+
+
+class SyncSessionBlock(SyncBlock[SessionStore]):
+    """The guard of a sync handler."""
+
+    def __init__(self, sessions: Callable[[], Session]) -> None:
+        super().__init__(lambda: SessionStore(sessions()))
+
+
+def before_commit(work: Callable[[Session], object]) -> None:
+    """Run `work` in the current call's transaction, just before the response is committed.
+
+    With `barrier.effect`, that is the transaction that records the effect as done.
+
+    Args:
+        work: A sync function that receives the `Session`. In an async handler it runs as in `AsyncSession.run_sync`.
+            It is skipped if the handler fails, and an exception from it rolls the transaction back.
+
+    Raises:
+        BarrierUseError: The call has no barrier, or `work` is not a sync function.
+    """
+    guard = current_block()
+    if not isinstance(guard, AsyncSessionBlock | SyncSessionBlock):
+        raise BarrierUseError(
+            "there is no barrier.transaction or barrier.effect to join: call this inside or after its block"
+        )
+    if inspect.iscoroutinefunction(work):
+        raise BarrierUseError(f"before_commit takes a sync function of one Session, got {work!r}")
+    guard.work.hooks.append(lambda store: work(cast("SessionStore", store).session))

@@ -1,0 +1,43 @@
+"""The barrier and transactional saga starts on the Django ORM. Needs the `django` extra.
+
+    with amends.django.atomic(): ...              # database work of an action or compensation
+    with amends.django.effect() as effect: ...    # a side effect outside the database
+    return amends.django.lookup(Reservation)      # the whole handler of a lookup
+    amends.django.start_saga(checkout, cart)      # inside transaction.atomic()
+
+Add `"amends.django"` to `INSTALLED_APPS`, and run `manage.py migrate`.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+
+try:
+    import_module("django.db")
+except ImportError as error:
+    raise ModuleNotFoundError(
+        'amends.django needs Django. In a checkout, run: pip install ".[django]"', name="django"
+    ) from error
+
+from amends._barrier.effect import Effect, EffectState
+from amends._barrier.errors import BarrierUseError
+from amends._outbox.errors import OutboxUseError
+from amends._outbox.options import RelayOptions
+from amends.django._blocks import alookup, atomic, effect, lookup, purge
+from amends.django._relay import Relay
+from amends.django._starts import start_saga
+
+__all__ = [
+    "BarrierUseError",
+    "Effect",
+    "EffectState",
+    "OutboxUseError",
+    "Relay",
+    "RelayOptions",
+    "alookup",
+    "atomic",
+    "effect",
+    "lookup",
+    "purge",
+    "start_saga",
+]

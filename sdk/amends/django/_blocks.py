@@ -1,0 +1,210 @@
+"""The barrier's public functions on the Django ORM."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Callable, Collection
+from contextlib import closing, suppress
+from datetime import timedelta
+from functools import wraps
+from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
+
+from amends._barrier.claims import GuardedCall
+from amends._barrier.effect import Effect, GuardedEffect
+from amends._barrier.errors import BarrierUseError
+from amends._barrier.guards import AsyncBlock, SyncBlock, WorkT
+from amends._barrier.lookup import guarded_lookup
+from amends._barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
+from amends._barrier.transaction import GuardedTransaction
+from amends.django._store import AsyncDjangoStore, DjangoStore
+from amends.django._transactions import alias_for
+from amends.participant.context import current_step
+from amends.participant.errors import NotInStep
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_SYNC_ONLY = (
+    "amends.django.atomic needs a sync handler, because a Django transaction belongs to one thread and lasts until the "
+    "handler returns: write `def` and `with`, without sync_to_async; the server runs the handler in a thread"
+)
+
+
+class SyncDjangoBlock(SyncBlock[DjangoStore]):
+    """The guard of a sync handler."""
+
+    def __init__(self, using: str | None, unguarded: Collection[str] = ()) -> None:
+        alias = _alias(using)
+        super().__init__(lambda: DjangoStore(alias, unguarded))
+
+    def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_async: str) -> WorkT:
+        """Like `open`, but only in the thread that will commit."""
+        threaded = _is_handler_sync()
+        if threaded is False:
+            raise BarrierUseError(if_async)
+        if threaded and current_step().state.thread_id != threading.get_ident():
+            raise BarrierUseError(f"{name} was opened in another thread than its handler's, which could not commit it")
+        return self.open(name, make)
+
+
+class AsyncDjangoBlock(AsyncBlock[AsyncDjangoStore]):
+    """The guard of an async handler."""
+
+    def __init__(self, using: str | None) -> None:
+        alias = _alias(using)
+        super().__init__(lambda: AsyncDjangoStore(alias))
+
+    async def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_sync: str) -> WorkT:
+        """Like `open`, with an error message for Django."""
+        if _is_handler_sync():
+            raise BarrierUseError(if_sync)
+        return await self.open(name, make)
+
+
+class _Reusable:
+    """Keeps its state in the current call, so that threads and calls can share an instance, as with Django's."""
+
+    def __init__(self, using: str | None) -> None:
+        self._using = using
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        cast("SyncDjangoBlock", current_step().state.guard).work.block_error = error
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.__exit__(kind, error, traceback)
+
+
+class Atomic(_Reusable):
+    """The context manager and decorator that `atomic` returns."""
+
+    def __init__(self, using: str | None, unguarded: Collection[str]) -> None:
+        super().__init__(using)
+        self._unguarded = unguarded
+
+    def __enter__(self) -> None:
+        block = SyncDjangoBlock(self._using, [_alias(each) for each in self._unguarded])
+        block.open_here("amends.django.atomic", GuardedTransaction, if_async=_SYNC_ONLY)
+
+    async def __aenter__(self) -> NoReturn:
+        raise BarrierUseError(_SYNC_ONLY)
+
+    def __call__(self, handler: Callable[P, T]) -> Callable[P, T]:
+        if inspect.iscoroutinefunction(handler):
+            raise BarrierUseError(_SYNC_ONLY)
+
+        @wraps(handler)
+        def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
+            with self:
+                return handler(*args, **kwargs)
+
+        return guarded
+
+
+class EffectBlock(_Reusable):
+    """The sync and async context manager that `effect` returns."""
+
+    def __enter__(self) -> Effect:
+        problem = "amends.django.effect needs `async with` in an `async def` handler, outside sync_to_async"
+        return (
+            SyncDjangoBlock(self._using).open_here("amends.django.effect", GuardedEffect, if_async=problem).describe()
+        )
+
+    async def __aenter__(self) -> Effect:
+        block, problem = AsyncDjangoBlock(self._using), "amends.django.effect needs a plain `with` in a sync handler"
+        return (await block.open_here("amends.django.effect", GuardedEffect, if_sync=problem)).describe()
+
+
+@overload
+def atomic(using: Callable[P, T], /) -> Callable[P, T]: ...
+@overload
+def atomic(using: str | None = None, *, unguarded: Collection[str] = ()) -> Atomic: ...
+def atomic(using: Any = None, *, unguarded: Collection[str] = ()) -> Any:
+    """Run an action's or compensation's ORM work once per key, however calls are repeated or reordered.
+
+        with amends.django.atomic():  # or as a decorator, directly on the handler
+            ...
+
+    A repeated call gets the stored reply, and the block is skipped. The transaction commits with the response, after
+    the handler returns. Inner `transaction.atomic()` blocks are savepoints. Raising `Rejected` inside or after the
+    block rolls the work back. For compensatable and pivot steps the rejection is recorded and final. Any other
+    exception also rolls back, and the coordinator retries.
+
+    Args:
+        using: The alias of a PostgreSQL or SQLite database. By default, the routers choose it for the `amends` app.
+        unguarded: Other aliases that the handler may write to. Those writes can repeat, and remain after a rollback.
+
+    Raises:
+        BarrierUseError: The handler is async, a transaction is already open, or it writes to another database.
+        TryLater: The database is unreachable or read-only, or the pool is exhausted.
+    """
+    if isinstance(unguarded, str):
+        raise BarrierUseError(f"unguarded takes a list of aliases: write unguarded=[{unguarded!r}]")
+    return Atomic(None, unguarded)(using) if callable(using) else Atomic(using, unguarded)
+
+
+def effect(using: str | None = None) -> EffectBlock:
+    """Guard a side effect outside the database, in an action, compensation or lookup.
+
+        with amends.django.effect() as effect:  # in an async handler: `async with`
+            booking = provider.book(..., idempotency_key=effect.key_uuid)
+
+    The rules are those of `amends.barrier.effect`. No transaction is open in the block, so ORM writes commit at once.
+
+    Args:
+        using: See `atomic`.
+
+    Raises:
+        BarrierUseError: The barrier cannot be used here.
+        TryLater: The database is unreachable or read-only, or the pool is exhausted.
+    """
+    if callable(using):
+        raise BarrierUseError("amends.django.effect is no decorator: write `with amends.django.effect() as effect:`")
+    return EffectBlock(using)
+
+
+def lookup(response: type[T], *, using: str | None = None) -> T:
+    """Reply to a lookup with the response that `atomic` stored, or with `NOT_FOUND`. The call exits the handler.
+
+    `NOT_FOUND` is sealed, so the action can no longer run, unless the step is retriable.
+
+    Args:
+        response: The action's response class.
+        using: The alias that the action uses.
+
+    Raises:
+        BarrierUseError: The barrier cannot be used here.
+        TryLater: The database is unreachable.
+    """
+    name, problem = "amends.django.lookup", "an `async def` lookup must `return await amends.django.alookup(...)`"
+    return cast("T", SyncDjangoBlock(using).open_here(name, guarded_lookup(name, response), if_async=problem))
+
+
+async def alookup(response: type[T], *, using: str | None = None) -> T:
+    """The async form of `lookup`."""
+    name, problem = "amends.django.alookup", "a sync lookup must `return amends.django.lookup(...)`"
+    return cast("T", await AsyncDjangoBlock(using).open_here(name, guarded_lookup(name, response), if_sync=problem))
+
+
+def purge(
+    *, using: str | None = None, older_than: timedelta = DEFAULT_AGE, batch_size: int = DEFAULT_BATCH_SIZE
+) -> int:
+    """Delete the barrier rows of old steps, and return their number. `manage.py amends_purge` calls this.
+
+    Call it outside a transaction. See `amends.barrier.purge` for the arguments and the consequences.
+    """
+    work = purge_work(older_than, batch_size)
+    with closing(DjangoStore(_alias(using))) as store:
+        return work(store)
+
+
+def _alias(using: object) -> str:
+    return alias_for("BarrierRow", using, BarrierUseError)
+
+
+def _is_handler_sync() -> bool | None:
+    """Return None outside a served call, which `open` explains."""
+    with suppress(NotInStep):
+        if (served := current_step().state.served) is not None:
+            return served.threaded
+    return None

@@ -1,0 +1,88 @@
+"""`amends.django.start_saga`: inserts a start into the outbox, in the caller's transaction."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from django.db import Error, connections
+
+from amends._barrier.effect import GuardedEffect
+from amends._barrier.guards import current_block
+from amends._outbox.errors import OutboxUseError
+from amends._outbox.starts import start_row
+from amends._outbox.store import wake_relays
+from amends.django._blocks import AsyncDjangoBlock, SyncDjangoBlock
+from amends.django._relay import explain, outbox_alias
+from amends.django._transactions import execute, insert_sql
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from uuid import UUID
+
+    from amends._definition.saga import Saga
+    from amends._outbox.rows import Row
+
+In = TypeVar("In")
+
+
+def start_saga(
+    saga: Saga[In, Any] | str,
+    input: In,  # noqa: A002 - matches `Saga.input`
+    *,
+    saga_id: str | UUID | None = None,
+    labels: Mapping[str, str] | None = None,
+    metadata: Mapping[str, str] | None = None,
+    using: str | None = None,
+) -> str:
+    """Start a saga if and only if the current transaction commits, and return its id.
+
+        with transaction.atomic():
+            order = Order.objects.create(...)
+            amends.django.start_saga(checkout, cart, saga_id=f"order-{order.pk}")
+
+    This inserts an outbox row, which a `Relay` delivers after the commit. Rolling back an enclosing savepoint discards
+    it. In `effect`, the start commits with the step's result. See `SagaClient.start` for the other arguments.
+
+    Args:
+        using: The alias of the transaction's database. By default, it is that of the current barrier, or the routers
+            choose it for the `amends` app. Each database needs its own relay.
+
+    Raises:
+        InvalidRequestError: The id, labels or metadata are invalid.
+        OutboxUseError: There is no transaction, the tables are missing, or the input and definition exceed 1 MB.
+    """
+    row, block = start_row(saga, input, saga_id, labels, metadata), current_block()
+    guard = block if isinstance(block, SyncDjangoBlock | AsyncDjangoBlock) else None
+    alias = outbox_alias(guard.store.alias if guard is not None and using is None else using)
+    if _in_transaction(alias):
+        _insert(alias, row)
+    elif guard is not None and guard.store.alias == alias and isinstance(guard.work, GuardedEffect):
+        guard.work.hooks.append(lambda _: _insert(alias, row))
+    else:
+        raise OutboxUseError(
+            f"start_saga needs a transaction on database {alias!r}. Call it inside transaction.atomic() together with "
+            "the writes that it belongs to, and pass using= for another database. Without writes, use client.start()."
+        )
+    return str(row["key"])
+
+
+def _in_transaction(alias: str) -> bool:
+    """Return whether autocommit is off, as in an `atomic` block. This does not connect, so a coroutine may call it."""
+    connection = connections[alias]
+    if connection.connection is None:
+        return connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]
+    return not connection.autocommit
+
+
+def _insert(alias: str, row: Row) -> None:
+    """Starts of one id need no order, so this takes none of the key locks that events need."""
+    connection, values = connections[alias], {**row, "headers": json.dumps(row["headers"]), "attempt_count": 0}
+    try:
+        execute(connection, insert_sql("amends_outbox", values), values)
+    except Error as problem:
+        if (meaning := explain(problem, alias)) is problem:
+            raise
+        raise meaning from problem
+    if connection.in_atomic_block:
+        connection.on_commit(wake_relays)

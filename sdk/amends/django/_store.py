@@ -1,0 +1,210 @@
+"""Implements the barrier's `Store` on Django's connections."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing, contextmanager
+from dataclasses import fields
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db import Error, InterfaceError, OperationalError, connections
+
+from amends._barrier.errors import BarrierUseError, sqlstate_of, translate_driver_error, unreachable
+from amends._barrier.rules import RowState
+from amends._barrier.store import SET_LOCK_TIMEOUT, Row, Store, Values
+from amends.django._transactions import CREATE_TABLES, Result, Transaction, execute, insert_sql, parse_time, time_sql
+from amends.participant._dispatch.concurrency import run_to_completion
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Generator
+    from datetime import datetime
+
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+T = TypeVar("T")
+
+_COLUMNS = [field.name for field in fields(Row)]
+_OF_KEY = 'ledger = %(of_ledger)s AND "key" = %(of_key)s'
+_CONNECTION_LOST = ("08", "57P")  # the SQLSTATE classes of connection errors and server shutdown
+
+_START = r"(?:\s|\(|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)*"
+_CHANGES = r"INSERT\s+INTO|(?<!FOR\s)(?<!KEY\s)UPDATE\s|DELETE\s+FROM|MERGE\s+INTO"
+_WRITE = re.compile(
+    rf"{_START}(?:(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CREATE|ALTER|DROP)\b|WITH\b.*\b(?:{_CHANGES}))",
+    re.IGNORECASE | re.DOTALL,
+)
+_END = re.compile(rf"{_START}(?:COMMIT|END|ABORT|ROLLBACK(?!\s+(?:\w+\s+)?TO\b))\b", re.IGNORECASE)
+
+
+class DjangoStore(Store):
+    """The barrier's tables in one database. Use it in one thread.
+
+    Args:
+        alias: the database.
+        unguarded: other databases that the handler may write to while it holds the transaction.
+    """
+
+    transaction_name = "amends.django.atomic"
+    lookup_name = "amends.django.lookup"
+    lookup_usage = "`return amends.django.lookup(ResponseType)`"
+
+    def __init__(self, alias: str, unguarded: Collection[str] = ()) -> None:
+        self.alias, self._unguarded = alias, unguarded
+        self._transaction: Transaction | None = None
+        self._watched: list[BaseDatabaseWrapper] = []
+
+    def _begin(self) -> Transaction:
+        if self._transaction is None:
+            self._transaction = Transaction(connections[self.alias])
+        return self._transaction
+
+    def _execute(self, sql: str, **values: object) -> Result:
+        return execute(self._begin().connection, sql, values)
+
+    @property
+    def on_postgresql(self) -> bool:
+        return connections[self.alias].vendor == "postgresql"
+
+    @contextmanager
+    def translate_errors(self) -> Generator[None]:
+        try:
+            yield
+        except Error as error:
+            known = translate_driver_error(error.__cause__, create_tables=CREATE_TABLES.format(alias=self.alias))
+            if known is None and self._is_unreachable(error):
+                known = unreachable(error)
+            if known is None:
+                raise
+            raise known from error
+
+    def _is_unreachable(self, error: Error) -> bool:
+        if not isinstance(error, OperationalError | InterfaceError):
+            return False
+        if self._transaction is None:  # connecting, or waiting for the pool
+            return True
+        sqlstate = sqlstate_of(error.__cause__)
+        return self.on_postgresql and (sqlstate is None or sqlstate.startswith(_CONNECTION_LOST))
+
+    def commit(self) -> None:
+        ending, self._transaction = self._begin(), None
+        self._stop_watching()
+        ending.commit()
+
+    def close(self) -> None:
+        ending, self._transaction = self._transaction, None
+        self._stop_watching()
+        if ending is not None:
+            ending.rollback()
+
+    def lend(self) -> None:
+        self._watched = [
+            each for each in connections.all() if each.alias == self.alias or each.alias not in self._unguarded
+        ]
+        for each in self._watched:
+            # `execute_wrapper()` removes the last entry, and the handler's own may end while this one is installed.
+            each.execute_wrappers.insert(0, self._check_statement)
+
+    def _stop_watching(self) -> None:
+        while self._watched:
+            self._watched.pop().execute_wrappers.remove(self._check_statement)
+
+    def _check_statement(self, run: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
+        alias = context["connection"].alias
+        if alias == self.alias and _END.match(str(sql)):
+            raise BarrierUseError("the barrier commits with the response: leave out COMMIT and ROLLBACK statements")
+        if alias != self.alias and _WRITE.match(str(sql)):
+            raise BarrierUseError(
+                f"a write to database {alias!r} would not commit or roll back with the barrier in {self.alias!r}: give "
+                f"it its own step with atomic(using={alias!r}), or pass unguarded=[{alias!r}] if it may repeat or "
+                "outlast a rollback"
+            )
+        return run(sql, params, many, context)
+
+    def check_lent(self) -> None:
+        connection = self._begin().connection
+        if connection.needs_rollback:
+            raise BarrierUseError(
+                "the handler returned, but its transaction can only roll back after a caught database error, "
+                "set_rollback(True) or a closed connection: raise Rejected to undo everything, or put the part that "
+                "may fail in an inner transaction.atomic()"
+            )
+        if connection.savepoint_ids or not connection.in_atomic_block:
+            raise BarrierUseError("the handler entered or left a transaction.atomic() block without the other half")
+
+    def flush(self) -> None:
+        """Do nothing, because Django sends each write at once."""
+
+    def read(self, ledger: str, key: str) -> Row | None:
+        columns = ", ".join(f'"{name}"' for name in _COLUMNS)
+        found = self._execute(f"SELECT {columns} FROM amends_barrier WHERE {_OF_KEY}", of_ledger=ledger, of_key=key)
+        if not found.rows:
+            return None
+        values: dict[str, Any] = dict(zip(_COLUMNS, found.rows[0], strict=True))
+        return Row(state=RowState(values.pop("state")), **values)
+
+    def insert(self, values: Values) -> bool:
+        return self._execute(f"{insert_sql('amends_barrier', values)} ON CONFLICT DO NOTHING", **values).written == 1
+
+    def transition(self, ledger: str, key: str, *, was: RowState, values: Values, unless_resumed: bool = False) -> bool:
+        changes = ", ".join(f'"{name}" = %({name})s' for name in values)
+        condition = "state = %(was)s AND message IS NULL" if unless_resumed else "state = %(was)s"
+        return self._update(ledger, key, changes, condition, was=was.value, **values)
+
+    def reopen(self, ledger: str, row: Row) -> bool:
+        changes, condition = "state = 'running', response = NULL", "state = 'done' AND response = %(response)s"
+        return self._update(ledger, row.key, changes, condition, response=row.response)
+
+    def rewrite(self, ledger: str, key: str) -> bool:
+        return self._update(ledger, key, "state = state", "1 = 1")
+
+    def _update(self, ledger: str, key: str, changes: str, condition: str, /, **values: object) -> bool:
+        sql = f"UPDATE amends_barrier SET {changes} WHERE {_OF_KEY} AND {condition}"
+        return self._execute(sql, of_ledger=ledger, of_key=key, **values).written == 1
+
+    def forgotten_before(self) -> datetime | None:
+        column = time_sql(connections[self.alias], "forgotten_before")
+        rows = self._execute(f"SELECT {column} FROM amends_barrier_horizon").rows
+        return parse_time(rows[0][0]) if rows else None
+
+    def move_horizon(self, to: datetime) -> None:
+        self._execute(
+            "INSERT INTO amends_barrier_horizon (id, forgotten_before) VALUES (1, %(to)s) "
+            "ON CONFLICT (id) DO UPDATE SET forgotten_before = excluded.forgotten_before "
+            "WHERE amends_barrier_horizon.forgotten_before < excluded.forgotten_before",
+            to=to,
+        )
+
+    def delete_forgotten(self, *, before: datetime, limit: int) -> int:
+        lock = "FOR UPDATE SKIP LOCKED" if self.on_postgresql else ""
+        return self._execute(
+            'DELETE FROM amends_barrier WHERE (ledger, "key") IN (SELECT ledger, "key" FROM amends_barrier '
+            f"WHERE step_time < %(before)s ORDER BY step_time LIMIT %(limit)s {lock})",
+            before=before,
+            limit=int(limit),
+        ).written
+
+    def set_lock_timeout(self, limit: str) -> None:
+        self._execute(SET_LOCK_TIMEOUT.format(limit="%(limit)s"), limit=limit)
+
+
+class AsyncDjangoStore:
+    """An `AsyncStore` in the thread of Django's async ORM. Other tasks share it, so no transaction outlives `run`."""
+
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+
+    async def run(self, work: Callable[[Store], T]) -> T:
+        return await sync_to_async(self._run)(work)
+
+    def _run(self, work: Callable[[Store], T]) -> T:
+        with closing(DjangoStore(self.alias)) as store:
+            return work(store)
+
+    async def claim(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
+        """Run `work` to its end, because a thread cannot be cancelled. The lock timeout limits the wait."""
+        await run_to_completion(self.run(work), name="amends-barrier-enter")
+        return True
+
+    async def close(self) -> None:
+        """Do nothing."""

@@ -1,0 +1,149 @@
+"""Transactions on Django's connections that amends begins and commits itself, and the SQL that both databases share."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, Error, connections, router, transaction
+
+from amends._barrier.errors import BarrierUseError, UndecidedError, log
+from amends._barrier.replication import CancelledWaits
+from amends._barrier.store import check_database
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+CREATE_TABLES = 'add "amends.django" to INSTALLED_APPS and run `manage.py migrate --database={alias}`'
+
+_WAITS: WeakKeyDictionary[object, CancelledWaits] = WeakKeyDictionary()
+"""By driver connection, because a pool lends one to many threads."""
+
+
+class Result(NamedTuple):
+    """The rows that a statement returned, and the number that it wrote."""
+
+    rows: list[tuple[Any, ...]]
+    written: int
+
+
+def alias_for(model: str, using: object, error: type[Exception]) -> str:
+    """Return `using`, or the alias to which the routers send writes of one of this app's models."""
+    if using is None:
+        installed = apps.is_installed("amends.django")
+        using = router.db_for_write(apps.get_model("amends", model)) if installed else DEFAULT_DB_ALIAS
+    if not isinstance(using, str) or using not in connections:
+        raise error(f"using must be an alias in settings.DATABASES ({', '.join(connections)}), got {using!r}")
+    return using
+
+
+def execute(connection: BaseDatabaseWrapper, sql: str, values: Mapping[str, object] | None = None) -> Result:
+    """Run a statement with `%(name)s` parameters."""
+    given: Any = values
+    if values is not None and connection.vendor == "sqlite":
+        given = {name: _sqlite_time(each) if isinstance(each, datetime) else each for name, each in values.items()}
+    with connection.cursor() as cursor:
+        cursor.execute(sql, given)
+        rows = cursor.fetchall() if cursor.description else []
+        return Result([tuple(map(_without_view, row)) for row in rows], cursor.rowcount)
+
+
+def insert_sql(table: str, values: Mapping[str, object]) -> str:
+    """Return an INSERT of these columns."""
+    columns, parameters = ", ".join(f'"{name}"' for name in values), ", ".join(f"%({name})s" for name in values)
+    return f"INSERT INTO {table} ({columns}) VALUES ({parameters})"
+
+
+def time_sql(connection: BaseDatabaseWrapper, column: str) -> str:
+    """Return an expression for `parse_time` that depends on no time zone or date setting."""
+    return f"extract(epoch FROM {column})" if connection.vendor == "postgresql" else f"CAST({column} AS TEXT)"
+
+
+def parse_time(value: Any) -> datetime:
+    """Convert the result of `time_sql`."""
+    if isinstance(value, str):
+        return datetime.fromisoformat(value).replace(tzinfo=UTC)
+    return datetime.fromtimestamp(float(value), UTC)
+
+
+def _sqlite_time(time: datetime) -> str:
+    """SQLite compares times as text, so this is exactly SQLAlchemy's format."""
+    return time.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "microseconds")
+
+
+def _without_view(value: object) -> object:
+    return value.tobytes() if isinstance(value, memoryview) else value  # psycopg2 returns views
+
+
+class Transaction:
+    """An outermost `atomic` block that is entered on creation and can outlive its caller's frame.
+
+    Raises:
+        BarrierUseError: the database is unsupported, or someone else would decide about the commit.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        check_database(connection.vendor)
+        if connection.in_atomic_block:
+            raise BarrierUseError(
+                f"the barrier must commit its own transaction, but database {connection.alias!r} is already in "
+                "transaction.atomic(): remove that block or decorator, or move it inside the barrier's; in a test, use "
+                "TransactionTestCase instead of TestCase"
+            )
+        if not connection.get_autocommit():
+            raise BarrierUseError(
+                f"the barrier must commit its own transaction, but autocommit is off for database "
+                f"{connection.alias!r}: remove set_autocommit(False), or use an alias whose AUTOCOMMIT is True"
+            )
+        self.connection = connection
+        self._waits: CancelledWaits | None = None
+        self._committed = False
+        self._unconfirmed: UndecidedError | None = None
+        self._atomic = transaction.atomic(using=connection.alias, durable=True)
+        self._atomic.__enter__()
+        connection.on_commit(self._on_commit)  # the first hook, so it runs even if another one raises
+
+    def commit(self) -> None:
+        """Commit and run the `on_commit` hooks. Raises `UndecidedError` if a standby may lack the commit."""
+        try:
+            self._watch_standby()
+            self._atomic.__exit__(None, None, None)
+        except BaseException:  # including a hook's Rejected, which comes too late
+            if not self._committed:
+                self.rollback()
+                self.connection.close()  # A failed commit can leave the transaction open.
+                raise
+            log.exception("an on_commit hook failed after its step committed, so Django skipped the later hooks")
+        if self._unconfirmed is not None:
+            raise self._unconfirmed
+        if not self._committed:
+            raise BarrierUseError("Django rolled the barrier's transaction back instead of committing it")
+
+    def rollback(self) -> None:
+        """Roll back, also through inner blocks that were never left."""
+        while self.connection.in_atomic_block:
+            with suppress(Error):  # Django closes a connection that cannot roll back, and may fail to reopen it.
+                self._atomic.__exit__(Error, None, None)
+
+    def _watch_standby(self) -> None:
+        if self.connection.vendor == "postgresql":
+            driver = self.connection.connection
+            self._waits = _WAITS.get(driver) or _WAITS.setdefault(driver, CancelledWaits(driver, self._first_value))
+            self._waits.before_commit(self._first_value)
+
+    def _first_value(self, sql: str) -> object:
+        rows = execute(self.connection, sql).rows
+        return rows[0][0] if rows else None
+
+    def _on_commit(self) -> None:
+        self._committed = True
+        try:
+            if self._waits is not None:
+                self._waits.after_commit()
+        except UndecidedError as error:  # The other hooks must run now, because a retry only replays the response.
+            self._unconfirmed = error

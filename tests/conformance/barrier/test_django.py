@@ -1,0 +1,401 @@
+"""What ordinary Django code does behind the barrier: the outcome is true, or the call is refused with a reason."""
+
+import asyncio
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from contextvars import copy_context
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import grpc
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import IntegrityError, OperationalError, connections, transaction
+from django.test import override_settings
+from sqlalchemy import text
+
+import amends.django
+from amends import ParticipantServer, Rejected
+from amends.django import BarrierUseError
+from tests.support.barrier.django_rig import DjangoBarred, DjangoSession, django_rig_at
+from tests.support.barrier.stage import NO_COORDINATOR, Handlers, Step, called, rig_at, staged, write_effect
+from tests.support.django_app import django_database, in_thread
+from tests.support.waiting import eventually
+from timeline.v1 import timeline_pb2 as pb
+
+OK, ABORTED, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN
+STEP = Step(saga_id="s-1")
+
+
+@pytest.fixture(params=["sqlite_url", pytest.param("empty_postgres", marks=pytest.mark.slow)])
+def url(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+async def rig(url):
+    async with django_rig_at(url) as rig:
+        yield rig
+
+
+def sql(alias, statement):
+    with connections[alias].cursor() as cursor:
+        cursor.execute(statement)
+
+
+async def call_with(rig, do, *, calls=1):
+    """Serve `do(alias)` as the whole action, and return the last reply."""
+
+    async def on_the_loop(self, request, context):
+        return await do(rig.sessions)
+
+    def in_a_thread(self, request, context):
+        return do(rig.sessions)
+
+    servicer = type("Own", (DjangoBarred,), {"Do": on_the_loop if asyncio.iscoroutinefunction(do) else in_a_thread})
+    server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0, threads=1)
+    server.add(servicer(Handlers(), rig.sessions))
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        return [await called(rig, channel).do(STEP) for _ in range(calls)][-1]
+
+
+def write(alias):
+    return write_effect(DjangoSession(alias))
+
+
+def caught_integrity_error(alias):
+    with pytest.raises(IntegrityError), transaction.atomic(alias, savepoint=False):  # as Model.save() does
+        sql(alias, "INSERT INTO effect (name) VALUES (NULL)")
+
+
+MISTAKES = {
+    "caught IntegrityError": (caught_integrity_error, "can only roll back"),
+    "set_rollback": (lambda alias: transaction.set_rollback(True, alias), "can only roll back"),
+    "close": (lambda alias: connections[alias].close(), "can only roll back"),
+    "commit": (transaction.commit, "forbidden when an 'atomic' block is active"),
+    "raw COMMIT": (lambda alias: sql(alias, " /* now */ commit"), "leave out COMMIT"),
+    "raw ROLLBACK": (lambda alias: sql(alias, "ROLLBACK"), "leave out COMMIT"),
+    "open inner block": (lambda alias: transaction.atomic(alias).__enter__(), "without the other half"),
+}
+
+
+@pytest.mark.parametrize(("mistake", "reason"), MISTAKES.values(), ids=MISTAKES)
+async def test_broken_transaction_is_never_reported_as_done(stage, caplog, mistake, reason):
+    """S2, S4: Django would roll most of these back in silence."""
+    stage.handlers.do = lambda session: (write_effect(session), mistake(session.alias))[0]
+    assert (await stage.do(STEP)).code is UNKNOWN
+    assert reason in caplog.text
+    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
+    stage.handlers.do = write_effect
+    assert (await stage.do(STEP)).code is OK
+    assert stage.rig.effects() == ["s-1"]
+
+
+async def test_rejection_after_a_caught_integrity_error_is_recorded(stage):
+    """S4."""
+
+    def body(session):
+        write_effect(session)
+        caught_integrity_error(session.alias)
+        raise Rejected("taken")
+
+    stage.handlers.do = body
+    assert (await stage.do(STEP)).sealed
+    assert (stage.rig.effects(), stage.rig.rows()) == ([], {"s-1/do/action": "rejected"})
+
+
+@pytest.mark.parametrize("error", [ValueError("no mail server"), Rejected("too late")], ids=["error", "rejection"])
+async def test_failing_on_commit_hook_does_not_hide_the_commit(stage, caplog, error):
+    """S4."""
+    seen = []
+
+    def hook():
+        seen.append(stage.rig.rows())
+        raise error
+
+    stage.handlers.do = lambda session: (transaction.on_commit(hook, session.alias), write_effect(session))[1]
+    assert [(await stage.do(STEP)).code for _ in range(2)] == [OK, OK]
+    assert (seen, stage.rig.effects()) == ([{"s-1/do/action": "done"}], ["s-1"])
+    assert "an on_commit hook failed" in caplog.text
+
+
+async def test_deferred_constraint_fails_the_call(stage):
+    """S4: Django's foreign keys are checked at the commit."""
+    hooks = []
+
+    def body(session):
+        response = write_effect(session)
+        sql(session.alias, "CREATE TABLE line (effect INTEGER REFERENCES effect (id) DEFERRABLE INITIALLY DEFERRED)")
+        sql(session.alias, "INSERT INTO line VALUES (-1)")
+        transaction.on_commit(lambda: hooks.append(1), session.alias)
+        return response
+
+    stage.handlers.do = body
+    assert (await stage.do(STEP)).code is UNKNOWN
+    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
+    stage.handlers.do = write_effect
+    assert ((await stage.do(STEP)).code, hooks) == (OK, [])
+
+
+@pytest.mark.parametrize("call", ["do", "undo", "find"])
+async def test_lost_commit_is_unknown(stage, call, monkeypatch):
+    """S4: neither a rejection nor a tombstone is reported before it is stored."""
+
+    def refuse(session):
+        raise Rejected("too much")
+
+    def lose(self):
+        raise OperationalError("the connection broke")
+
+    stage.handlers.do = refuse
+    monkeypatch.setattr(type(connections[stage.rig.sessions]), "_commit", lose)
+    answer = await getattr(stage, call)(STEP)
+    assert (answer.code, answer.sealed, stage.rig.rows()) == (UNKNOWN, False, {})
+
+
+def nested(alias):
+    with transaction.atomic(alias), amends.django.atomic(alias):
+        return write(alias)
+
+
+def nested_effect(alias):
+    with transaction.atomic(alias), amends.django.effect(alias):
+        return write(alias)
+
+
+def guarded(alias):
+    with amends.django.atomic(alias):
+        return write(alias)
+
+
+def manual(alias):
+    transaction.set_autocommit(False, alias)
+    return guarded(alias)
+
+
+def in_another_thread(alias):
+    errors = []
+
+    def run():
+        with pytest.raises(BarrierUseError) as raised:
+            guarded(alias)
+        errors.append(raised.value)
+
+    thread = threading.Thread(target=copy_context().run, args=[run])
+    thread.start()
+    thread.join()
+    raise errors[0]
+
+
+async def async_with(alias):
+    async with amends.django.atomic(alias):
+        raise AssertionError
+
+
+async def under_sync_to_async(alias):
+    return await sync_to_async(guarded)(alias)
+
+
+async def sync_effect_on_the_loop(alias):
+    with amends.django.effect(alias):
+        raise AssertionError
+
+
+REFUSED = [
+    (nested, "already in transaction.atomic()"),
+    (nested_effect, "already in transaction.atomic()"),
+    (manual, "autocommit is off"),
+    (in_another_thread, "another thread"),
+    (async_with, "needs a sync handler"),
+    (under_sync_to_async, "needs a sync handler"),
+    (sync_effect_on_the_loop, "needs `async with`"),
+    (lambda alias: guarded("nowhere"), "must be an alias in settings.DATABASES"),
+    (lambda alias: amends.django.lookup(pb.DoResponse), "use amends.django.atomic"),
+]
+
+
+@pytest.mark.parametrize(("handler", "reason"), REFUSED, ids=[handler.__name__ for handler, _ in REFUSED])
+async def test_misuse_is_refused_with_a_reason(sqlite_url, caplog, handler, reason):
+    """S2."""
+    async with django_rig_at(sqlite_url) as rig:
+        assert (await call_with(rig, handler)).code is UNKNOWN
+        assert reason in caplog.text
+        assert (rig.effects(), rig.rows()) == ([], {})
+
+
+@amends.django.atomic
+def decorated(alias):
+    return write(alias)
+
+
+@amends.django.atomic()
+def with_async_orm(alias):
+    return async_to_sync(sync_to_async(write).__call__)(alias)
+
+
+@pytest.mark.parametrize("handler", [decorated, with_async_orm])
+async def test_decorator_uses_the_routed_database(sqlite_url, handler):
+    """S2: ATOMIC_REQUESTS applies only to views."""
+    async with django_rig_at(sqlite_url, ATOMIC_REQUESTS=True) as rig:
+        assert (await call_with(rig, handler, calls=2)).effect_id == "1"
+        assert rig.effects() == ["s-1"]
+
+
+@pytest.mark.parametrize(
+    ("statement", "unguarded", "code"),
+    [
+        ("INSERT INTO log VALUES (1)", False, UNKNOWN),
+        ("with one as (select 1) insert into log select * from one", False, UNKNOWN),
+        ("SELECT 'UPDATE ' FROM log", False, OK),
+        ("INSERT INTO log VALUES (1)", True, OK),
+    ],
+)
+async def test_write_to_another_database_is_refused(sqlite_url, tmp_path, statement, unguarded, code):
+    """S4: it would outlast a rollback."""
+    with closing(sqlite3.connect(tmp_path / "other")) as outside:
+        outside.execute("CREATE TABLE log (n)")
+        async with django_rig_at(sqlite_url) as rig, django_database(f"sqlite:///{tmp_path / 'other'}") as other:
+
+            def handler(alias):
+                with amends.django.atomic(alias, unguarded=[other] * unguarded):
+                    sql(other, statement)
+                    transaction.on_commit(partial(sql, other, "INSERT INTO log VALUES (2)"), alias)
+                    return write(alias)
+
+            assert (await call_with(rig, handler)).code is code
+        assert [n for (n,) in outside.execute("SELECT n FROM log")] == [1] * unguarded + [2] * (code is OK)
+
+
+@pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
+async def test_locked_sqlite_database_runs_nothing(sqlite_url, mode):
+    options = {"timeout": 0.01, "transaction_mode": mode}
+    async with django_rig_at(sqlite_url, OPTIONS=options) as rig, staged(rig) as stage:
+        with closing(sqlite3.connect(rig.outside.url.database, isolation_level=None)) as other:
+            other.execute("BEGIN IMMEDIATE")
+            assert "another writer holds the database" in (await stage.do(STEP)).text
+            other.execute("ROLLBACK")
+            other.execute("BEGIN")
+            other.execute("SELECT * FROM effect").fetchall()
+            assert (await stage.do(STEP)).code is UNKNOWN  # The reader blocks the commit.
+        assert ((await stage.do(STEP)).code, rig.effects()) == (OK, ["s-1"])
+
+
+async def test_unreachable_database_is_not_executed(tmp_path):
+    """L1."""
+    async with django_rig_at(f"sqlite:///{tmp_path}/missing/file") as rig, staged(rig) as stage:
+        assert (await stage.do(STEP)).trailers["amends-executed"] == "no"
+
+
+@pytest.mark.parametrize(
+    ("options", "vendor", "reason"),
+    [
+        ({}, "sqlite", "manage.py migrate"),
+        ({"AUTOCOMMIT": False}, "sqlite", "autocommit is off"),
+        ({}, "mysql", "not mysql"),
+    ],
+)
+async def test_unusable_database_is_explained(tmp_path, caplog, monkeypatch, options, vendor, reason):
+    async with django_rig_at(f"sqlite:///{tmp_path}/empty", **options) as rig, staged(rig) as stage:
+        monkeypatch.setattr(type(connections[rig.sessions]), "vendor", vendor)
+        assert (await stage.do(STEP)).code is UNKNOWN
+    assert reason in caplog.text
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+async def test_sqlalchemy_and_django_read_each_others_rows(url, use_tz):
+    """S2, V12: both store UTC, whatever Django's time zone."""
+    old, kept = (Step(saga_id=f"s-{age}", step_time=datetime.now(UTC) - timedelta(minutes=age)) for age in (130, 110))
+    async with (
+        django_rig_at(url, TIME_ZONE="Asia/Kathmandu" if use_tz else None) as ours,
+        rig_at(url, plain=True) as theirs,
+    ):
+        with override_settings(USE_TZ=use_tz):
+            async with staged(ours) as django, staged(theirs) as sqlalchemy:
+                assert (await django.do(kept)).response == (await sqlalchemy.do(kept)).response
+                assert (await sqlalchemy.do(old)).response == (await django.find(old)).response
+                assert await ours.purge(older_than=timedelta(hours=2)) == 1
+                assert await theirs.purge(older_than=timedelta(hours=2)) == 0
+                for stage in (django, sqlalchemy):
+                    assert "too old to know" in (await stage.do(old)).text
+                    assert (await stage.undo(kept)).code is OK
+        assert len(ours.effects()) == 3
+
+
+async def test_purge_inside_a_transaction_is_refused(sqlite_url):
+    """V12: the horizon must commit before any row is deleted."""
+    async with django_database(sqlite_url) as alias:
+        with pytest.raises(BarrierUseError, match="TransactionTestCase"):
+            await in_thread(transaction.atomic(alias)(amends.django.purge))
+
+
+def select(alias):
+    sql(alias, "SELECT 1")
+    return pb.DoResponse()
+
+
+async def select_on_the_loop(alias):
+    return await sync_to_async(select)(alias)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("max_age", [0, None])
+@pytest.mark.parametrize("where", ["thread", "sync_to_async", "other thread"])
+async def test_handlers_recover_from_a_dropped_connection(empty_postgres, where, max_age):
+    """L1: without the barrier too. At shutdown, no connection stays open."""
+    codes = []
+
+    def query(alias):
+        if len(codes) == 1:
+            rig.close_all_connections()
+        codes.append(UNKNOWN)
+        select(alias)
+        codes[-1] = OK
+        return pb.DoResponse()
+
+    def open_connections():
+        with rig.outside.begin() as connection:
+            others = (
+                "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'x'"
+            )
+            return connection.scalar(text(others))
+
+    async with django_rig_at(empty_postgres, CONN_MAX_AGE=max_age, OPTIONS={"application_name": "x"}) as rig:
+        with ThreadPoolExecutor(1) as pool:
+            elsewhere = {"thread_sensitive": False, "executor": pool} if where == "other thread" else {}
+
+            async def on_the_loop(alias):
+                return await sync_to_async(query, **elsewhere)(alias)
+
+            await call_with(rig, query if where == "thread" else on_the_loop, calls=3)
+            pool.submit(connections.close_all)
+        assert codes == [OK, OK if max_age == 0 and not elsewhere else UNKNOWN, OK]
+        await eventually(lambda: open_connections() == 0, what="all connections are closed")
+
+
+async def test_a_finished_handler_keeps_another_ones_cursor_open(sqlite_url):
+    """The async ORM's iterators keep a cursor between awaits, in a thread that all async handlers share."""
+    async with django_rig_at(sqlite_url, CONN_MAX_AGE=0) as rig:
+
+        async def iterate(alias):
+            cursor = await sync_to_async(lambda: connections[alias].cursor().execute("SELECT 1"))()
+            assert (await call_with(rig, select_on_the_loop)).code is OK
+            return pb.DoResponse(effect_id=str(await sync_to_async(cursor.fetchall)()))
+
+        assert (await call_with(rig, iterate)).effect_id == "[(1,)]"
+
+
+async def test_a_leaked_transaction_does_not_reach_the_next_call(sqlite_url):
+    """S4."""
+    found = []
+
+    def leak(alias):
+        found.append(connections[alias].in_atomic_block)
+        transaction.atomic(alias).__enter__()
+        write(alias)
+        raise ValueError
+
+    async with django_rig_at(sqlite_url) as rig:
+        await call_with(rig, leak, calls=2)
+        assert (found, rig.effects()) == ([False, False], [])
