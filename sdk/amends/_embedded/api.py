@@ -100,11 +100,11 @@ def embedded_sync(
             "the application's lifespan, or call it through asyncio.to_thread"
         )
     node = _new_node(url, services, name, settings, threads, interceptors)
-    client = _Client(node)
+    loop, client = process_loop(), _Client(node)
     blocking = _SyncClient(node, client)
     _ExitWatcher(blocking).start()
     try:
-        process_loop().run(lambda: node.start(client, relay and partial(relay, client=client)))
+        loop.run(lambda: node.start(client, relay and partial(relay, client=client)))
     except BaseException:
         blocking.close()  # after Ctrl-C the start is still being cancelled
         raise

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import os
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -16,7 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from amends._embedded.participant import LocalServer
-from amends._embedded.sockets import NodeSockets, address_of
+from amends._embedded.sockets import NodeSockets, address_of, log
 from amends.errors import EmbeddedError
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.concurrency import wait_uninterrupted
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
 
     from amends_coordinator import bootstrap
 
-log = logging.getLogger("amends.coordinator")
 
 LOCK_RETRY_S = 0.1
 LOCK_SLACK_S = 2.0
@@ -107,6 +105,11 @@ class Node:
         if self._failure is not None:
             message = f"the embedded coordinator has stopped: {self._failure}. Restart the application"
             raise EmbeddedError(message) from self._failure
+        if self._task is not None and not self._task.done() and self._task.get_loop() is not asyncio.get_running_loop():
+            raise EmbeddedError(
+                "this client works only on the event loop that entered amends.embedded(). In a `def` handler or "
+                "another thread, use SyncSagaClient(client.target)"
+            )
 
     async def start(
         self,

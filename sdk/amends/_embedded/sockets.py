@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 import os
 import secrets
 import socket
@@ -20,10 +21,13 @@ from urllib.parse import quote
 
 from amends.errors import EmbeddedError
 
+log = logging.getLogger("amends.coordinator")
+
 DIRECTORY_VARIABLE = "AMENDS_SOCKET_DIR"
 MAX_DIRECTORY_BYTES = 75
 """macOS allows 103 bytes in a socket's path, and the names here have up to 27."""
 LINK_CHECK_S = 0.5
+REFRESH_S = 3_600.0
 STALE_AFTER_S = 60.0
 """A younger socket may belong to a node that does not listen yet."""
 
@@ -54,11 +58,27 @@ class NodeSockets:
             draft.replace(self.link)
 
     async def keep_link(self) -> None:
-        """Take the link whenever its node has gone, until cancelled."""
-        while True:
-            await asyncio.sleep(LINK_CHECK_S)
+        """Take the link whenever its node has gone, until cancelled or until the sockets are deleted."""
+        while self._refresh():
             if not self._has_link() and not _listens(self.link):
                 self.take_link()
+            await asyncio.sleep(LINK_CHECK_S)
+        log.error(
+            "the socket %s was deleted, so new connections will fail. Restart the application, and set %s to a "
+            "directory that nothing cleans",
+            self.api,
+            DIRECTORY_VARIABLE,
+        )
+
+    def _refresh(self) -> bool:
+        """Keep the sockets too young for programs that clean /tmp. Return whether the API's socket still exists."""
+        try:
+            if self.api.stat().st_mtime < time.time() - REFRESH_S:
+                os.utime(self.api)
+                os.utime(self.participant)
+        except OSError:
+            return os.path.lexists(self.api)
+        return True
 
     def remove(self) -> None:
         """Remove this node's files."""

@@ -88,6 +88,9 @@ DEAD_LETTER_BATCH = 100
 FOREIGN_NODE_PAUSE_S = 0.25
 """The delay between looks at the heartbeat of another application's node."""
 
+STRANDED_INTERVAL_S = 0.5
+"""The least time between searches for sagas at a node with another version of the application."""
+
 LOCKED_PAUSE_S = 0.05
 """The delay before retrying a command whose saga row is locked."""
 
@@ -137,6 +140,7 @@ class SqlLedger:
         application: Application | None = None,
     ) -> None:
         self._application = application
+        self._next_stranded_s = 0.0
         self._dialect = dialect
         self._letters_opened = letters_opened
         self._batch_written = batch_written
@@ -300,10 +304,19 @@ class SqlLedger:
         load = partial(reads.load_steps, plans=access.plans, live=self._live, limit_bytes=limit_bytes)
         return _readable(await access.pool.run(lambda connection: load(connection, saga_id, steps)), saga_id)
 
+    async def _take_over_stranded(self, access: _Access) -> None:
+        application, now_s = self._application, time.monotonic()
+        if application is not None and self.shared and now_s >= self._next_stranded_s:
+            self._next_stranded_s = now_s + STRANDED_INTERVAL_S
+            await access.writer.run(
+                partial(membership.take_over_stranded, node_id=access.node, application=application)
+            )
+
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Claimed:
         access = self._opened()
+        await self._take_over_stranded(access)
         letters: set[DeadLetterId] = set()
         take = partial(
             tasks.claim, node_id=access.node, now=now, limit=limit, held=held, room=room, on_crash_loop=letters.add

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 SLICE = 500
 """The maximum number of sagas per statement."""
 
+STRANDED_PER_CLAIM = 100
+
 IS_UNOWNED = or_(saga.c.owner.is_(None), exists().where(node.c.node_id == saga.c.owner, node.c.released))
 """A sleeping or ended saga keeps the id of its last owner, and can become due after that node is gone."""
 
@@ -180,6 +182,19 @@ def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
         in_flight = exists().where(intent.c.saga_id == saga_id, IS_IN_FLIGHT)
         idle = update(saga).where(saga.c.id == saga_id, or_(IS_UNOWNED, ~in_flight))
         connection.execute(idle.values(owner=node_id, version=saga.c.version + 1))
+
+
+def take_over_stranded(connection: Connection, node_id: NodeId, application: Application) -> None:
+    """Take sagas that wait for a service which this version of the application has and their owner's version lacks."""
+    for peer in connection.execute(select(node).where(~node.c.fenced)).all():
+        other = _application(peer)
+        if other is None or not (lacking := application.services - other.services):
+            continue
+        needs_them = or_(*(intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(lacking)))
+        waits = exists().where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, needs_them)
+        stranded = select(saga.c.id).where(text(ACTIVE), saga.c.owner == peer.node_id, waits).limit(STRANDED_PER_CLAIM)
+        for saga_id in connection.execute(stranded).scalars().all():
+            take_over(connection, node_id, saga_id)
 
 
 def due_versions(connection: Connection, node_id: NodeId, now: Instant) -> dict[SagaId, int]:

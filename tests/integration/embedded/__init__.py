@@ -1,0 +1,1 @@
+"""Embedded mode, in this process and in programs of its own."""
