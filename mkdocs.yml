@@ -57,6 +57,7 @@ nav:
       - guides/control-flow.md
       - guides/requests.md
       - guides/client-driven.md
+      - guides/embedded.md
       - guides/web-frameworks.md
       - guides/agents.md
       - guides/langgraph.md

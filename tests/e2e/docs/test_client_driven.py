@@ -54,8 +54,10 @@ def test_effect_and_matrix_examples(terminal):
 
 
 @pytest.mark.parametrize("index", range(3), ids=["fastapi", "flask", "django"])
-def test_web_server(terminal, index):
+def test_web_server(terminal, index, request):
     """S9: concurrent orders succeed, and a repeated request gets the same response."""
+    if "django" in blocks(WEB, "sh")[index]:
+        terminal.environment["DATABASE_URL"] = request.getfixturevalue("postgres_database")
     server = terminal.start(blocks(WEB, "sh")[index].strip())
     terminal.callback(server.process.wait, TIMEOUT_S)
     terminal.callback(server.process.terminate)  # SIGKILL would leave the workers behind

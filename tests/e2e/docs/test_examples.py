@@ -3,12 +3,14 @@
 import re
 import runpy
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from uuid import UUID
 
 import grpc
 import pytest
 from google.protobuf.wrappers_pb2 import Int64Value, StringValue
 
+from amends import SyncSagaClient, embedded_address
 from tests.support.docs.pages import DOCS, README, TUTORIAL, blocks
 from tests.support.docs.terminal import TIMEOUT_S
 from tests.support.faults.planted import WithoutBarrier
@@ -19,13 +21,34 @@ pytestmark = pytest.mark.slow
 GUIDES = DOCS / "guides"
 
 
-def test_tutorial_and_readme_example(terminal):
+def test_tutorial(terminal):
     """S4, S9: the declined ticket is released, and a second run calls no service."""
     jobs = terminal.follow(TUTORIAL)
-    terminal.copy(README)
-    assert terminal.run("python example.py").startswith("held B2\nreleased B2\nCompensated(")
     assert jobs["python theatre.py &"].stop() == ""
     assert jobs["amends dev &"].stop().count("ticket-2  hold") == 1
+
+
+def test_readme_example_needs_no_other_process(terminal):
+    terminal.copy(README)
+    assert len((terminal.folder / "example.py").read_text("utf-8").splitlines()) <= 25
+    held, released, outcome = terminal.run("python example.py").splitlines()
+    assert (held, released, outcome.partition("(")[0]) == ("held B2", "released B2", "Compensated")
+
+
+def test_embedded_script_resumes_and_is_repaired_with_the_cli(terminal):
+    page = GUIDES / "embedded.md"
+    terminal.copy(page)
+    first = terminal.start("python trips.py")
+    first.wait_for("booked Rome")
+    with SyncSagaClient(
+        embedded_address(f"sqlite:///{terminal.folder}/sagas.db"), unavailable_timeout=timedelta(seconds=TIMEOUT_S)
+    ) as client:
+        first.wait_until(lambda: client.get("trip-1").succeeded_step_count, "the booking to be stored")
+        first.kill()
+        second = terminal.start("python trips.py")
+        client.get("trip-1")
+    assert "trip-1" in terminal.run("set -e\n" + blocks(page, "sh")[0])
+    assert second.finish() == "cancelled Rome\ntrip-1 has ended\n"
 
 
 @pytest.mark.timeout(300)
@@ -38,7 +61,8 @@ def test_trip_saga_type_checks_and_runs(terminal):
         jobs["amends dev &"].wait_for(f"trip-Tokyo  {line}")
     # The other typed examples are checked here because mypy's cache is now warm.
     terminal.run("amends generate tickets.proto")
-    terminal.run("mypy --strict agency.py async_server.py book.py remote.py theatre.py buy.py example.py")
+    terminal.copy(GUIDES / "embedded.md")
+    terminal.run("mypy --strict trips.py agency.py async_server.py book.py remote.py theatre.py buy.py example.py")
 
 
 def test_participant_servers_register_serve_and_deregister(terminal):

@@ -84,7 +84,9 @@ async def test_grpc_servicer_with_a_barrier_is_started_through_the_outbox(url, t
             raise NotImplementedError
 
     spend = Saga("spend", input=SpendRequest)
-    spend.step("spend", amends.method("points.v1.PointsService/Spend", SpendRequest, SpendResponse)(spend.input))
+    spend.step(
+        "spend", amends.method(PointsServiceServicer.Spend, SpendRequest, SpendResponse).with_request(spend.input)
+    )
     async with amends.embedded(url, services=[Points()], relay=partial(outbox.Relay, sessions)) as client:
         with sessions.begin() as session:
             outbox.start_saga(spend, SpendRequest(point_count=1), saga_id="one", session=session)
@@ -108,7 +110,7 @@ async def test_cli_and_console_find_the_application_by_its_ledger_url(url, tmp_p
             assert "embedded.Stock" in (await cli("participant", "list")).output
         async with amends.embedded(url, services=SERVICES) as client, httpx.AsyncClient(trust_env=False) as http:
             assert "approval" in (await http.get(f"{console.rstrip('/')}/sagas/waiting")).text
-            assert (await cli("saga", "abort", "waiting")).exit_code == 0
+            assert (await cli("saga", "abort", "waiting", "--reason", "test")).exit_code == 0
             assert isinstance(await client.handle(approve, "waiting").wait(BOUND), Compensated)
 
 

@@ -90,7 +90,9 @@ def test_saga_resumes_after_sigkill_although_a_forked_child_lives(terminal, url,
 
 
 def test_ctrl_c_finishes_the_step_and_closes_the_ledger(terminal, url, tmp_path, sockets):
-    output = terminal.run(f"{PROGRAM} interrupt {url}", status=-signal.SIGINT)
+    job = terminal.start(f"{PROGRAM} interrupt {url}")
+    assert job.process.wait(TIMEOUT_S) in {-signal.SIGINT, 1}  # CPython forgets the signal if a thread calls exec()
+    output = job.output
     assert (output.count("Traceback"), output.splitlines()[-1]) == (1, "KeyboardInterrupt")
     assert files_in(sockets) == []
     with closing(sqlite3.connect(tmp_path / "sagas.db")) as ledger:

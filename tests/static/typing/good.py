@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from typing import assert_type
 
 import grpc
 from grpc import StatusCode
+from sqlalchemy.orm import Session, sessionmaker
 
 from amends import (
     Announcer,
@@ -34,7 +36,10 @@ from amends import (
     SyncSagaClient,
     SyncStepInterceptor,
     TryLater,
+    embedded,
+    embedded_sync,
     method,
+    outbox,
 )
 from amends.testing import End, FaultMatrix, Trait
 from amends.v1 import saga_pb2
@@ -242,3 +247,11 @@ def drive_blocking(client: SyncSagaClient) -> pb.IssueResponse:
     with client.open("run-1", resume=True) as saga:
         assert_type(saga.call("book", Book, pb.BookRequest()), pb.BookResponse)
         return saga.commit(pivot=saga.defer("issue", Issue, pb.IssueRequest()))
+
+
+async def embed(sessions: sessionmaker[Session]) -> None:
+    relay = partial(outbox.Relay, sessions)
+    async with embedded("sqlite:///a.db", settings={"lease_ttl_s": 5}, relay=relay) as client:
+        assert_type(client, SagaClient)
+    with embedded_sync("sqlite:///a.db", services=[object()], relay=relay) as blocking:
+        assert_type(blocking, SyncSagaClient)
