@@ -32,6 +32,10 @@ MAX_LANES = 8
 """An intent with more attempts than this gets lanes for the first and last few, and one shared lane for the rest."""
 FIRST, LAST = 2, 3
 
+_WITHOUT_ATTEMPT = frozenset(
+    {Intent.STATE_SKIPPED, Intent.STATE_WAITING, Intent.STATE_QUEUED, Intent.STATE_SUCCEEDED, Intent.STATE_TIMED_OUT}
+)
+
 
 class Kind(Enum):
     """The activity that a span shows."""
@@ -90,6 +94,12 @@ class Lane:
     note: str
     """The outcome, or what the lane is waiting for."""
     mark: Mark | None = None
+
+
+def intent_state(intent: Intent) -> str:
+    """Return an intent's state without its prefix, or "SLEEPING" for a sleep that is under way."""
+    is_sleeping = intent.state == Intent.STATE_WAITING and intent.HasField("sleep_duration")
+    return "SLEEPING" if is_sleeping else enum_word(Intent.State.DESCRIPTOR, intent.state)
 
 
 def lanes_of(saga: Saga, end: int) -> Iterator[Lane]:
@@ -176,23 +186,35 @@ def _collapsed_lane(
 def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
     """Build the lane of a scheduled attempt, or of an intent without attempts."""
     since = _waiting_since(intent, before)
-    waits = intent.state in (Intent.STATE_PENDING, Intent.STATE_WAITING) and since is not None
+    is_sleep, span = intent.HasField("sleep_duration"), None
+    if since is not None and intent.state in (Intent.STATE_PENDING, Intent.STATE_WAITING):
+        span = Span(Kind.WAIT, since, max(since, end), Mark.RUNNING)
+    elif since is not None and _has_waited(intent):
+        span = Span(Kind.WAIT, since, max(since, micros(intent.update_time)))
     if intent.HasField("next_attempt_time"):
         today = instant(Timestamp(seconds=end // 1_000_000)).partition(" ")[0]
-        what = "signal by" if intent.state == Intent.STATE_WAITING else "next"
+        what = "sleeps until" if is_sleep else "signal by" if intent.state == Intent.STATE_WAITING else "next"
         note = f"{what} {instant(intent.next_attempt_time).removeprefix(f'{today} ')}"
+    elif is_sleep and intent.state == Intent.STATE_SUCCEEDED:
+        note = "slept"
     else:
         note = enum_word(Intent.State.DESCRIPTOR, intent.state).lower().replace("_", " ")
     return Lane(
         step=intent.step,
         kind=_kind(intent),
-        number=f"#{intent.attempt_count + 1 if before is None else before.number + 1}"
-        if intent.state not in (Intent.STATE_SKIPPED, Intent.STATE_WAITING, Intent.STATE_QUEUED, Intent.STATE_SUCCEEDED)
-        else "",
-        spans=(Span(Kind.WAIT, since, max(since, end), Mark.RUNNING),) if waits and since is not None else (),
-        duration_us=max(0, end - since) if waits and since is not None else None,
+        number=""
+        if is_sleep or intent.state in _WITHOUT_ATTEMPT
+        else f"#{intent.attempt_count + 1 if before is None else before.number + 1}",
+        spans=() if span is None else (span,),
+        duration_us=None if span is None else span.end - span.begin,
         note=note,
     )
+
+
+def _has_waited(intent: Intent) -> bool:
+    """Whether an intent did nothing but wait from its creation to its last update."""
+    has_slept = intent.HasField("sleep_duration") and intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_DROPPED)
+    return has_slept or intent.state == Intent.STATE_TIMED_OUT
 
 
 def _dead_letter_lane(letter: DeadLetter, end: int) -> Lane:
@@ -275,6 +297,8 @@ def _times(saga: Saga) -> Iterator[Timestamp]:
     if saga.HasField("end_time"):
         yield saga.end_time
     for intent in saga.intents:
+        if _has_waited(intent):
+            yield intent.update_time
         for attempt in intent.attempts:
             yield attempt.start_time
             if attempt.HasField("end_time"):

@@ -97,6 +97,8 @@ def pack_payload(
     name = (response_of or request_of).replace("/", ".") or definition.input_type
     if signal:
         types = {step.name: step.signal.message_type for step in definition.steps if step.HasField("signal")}
+        if any(step.name == signal and step.HasField("sleep") for step in definition.steps):
+            raise CommandError(f"Step {signal!r} is a sleep, which takes no signal.", "It ends when its time is up.")
         if signal not in types:
             raise CommandError(f"The saga has no signal {signal!r}.", f"Its signals: {', '.join(types) or 'none'}.")
         name, option = types[signal], "--payload"

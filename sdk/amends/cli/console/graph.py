@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+from amends._timeline import intent_state
 from amends.cli.console.rendering import label, word
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DIRECTION_COMPENSATION, RESOLUTION_UNDONE_BY_HAND, Intent, Saga
@@ -33,7 +34,7 @@ class Node:
 def step_states(saga: Saga) -> dict[str, str]:
     """Return the state of each started step. A compensation overrides its action."""
     states = {
-        each.step: "COMPENSATED" if each.resolution == RESOLUTION_UNDONE_BY_HAND else word(each)
+        each.step: "COMPENSATED" if each.resolution == RESOLUTION_UNDONE_BY_HAND else intent_state(each)
         for each in saga.intents
         if each.direction == DIRECTION_ACTION
     }
@@ -55,7 +56,7 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
         for step in steps:
             after = tuple(name for name in step.after if name in nodes)
             column = max((nodes[name].column + 1 for name in after), default=0)
-            special = (name for name in ("signal", "poll", "for_each") if step.HasField(name))
+            special = (name for name in ("signal", "sleep", "poll", "for_each") if step.HasField(name))
             kind = role or label(next(special, word(step, "kind")))
             state = states.get(step.name, "NOT_STARTED" if saga.saga_id else "")
             if items := [each for name, each in states.items() if name.startswith(f"{step.name}.")]:

@@ -10,6 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._formats import duration, enum_word, instant, micros
+from amends._timeline import intent_state
 from amends.cli.payloads import UNPRINTABLE
 
 
@@ -46,5 +47,5 @@ def environment() -> Environment:
         lstrip_blocks=True,
     )
     filters: dict[str, Any] = {each.__name__: each for each in (word, label, relative, pretty, duration, instant)}
-    templates.filters.update(filters, number="{:,}".format)
+    templates.filters.update(filters, number="{:,}".format, intent_state=intent_state)
     return templates

@@ -80,6 +80,7 @@ def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
         Text("attention required", BAD) if saga.attention_required else Text(),
         Text("unproven", BACKWARD) if saga.unproven else Text(),
         Text("purged", QUIET) if saga.purged else Text(),
+        Text(f"sleeps until {instant(saga.sleep_end_time)}", QUIET) if saga.HasField("sleep_end_time") else Text(),
         Text(f"no progress since {instant(saga.progress_time)}", BACKWARD) if shows_progress_time else Text(),
     ]
     return Text(", ").join(note for note in notes if note)

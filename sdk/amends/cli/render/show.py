@@ -15,6 +15,7 @@ from rich.text import Text
 from rich.tree import Tree
 
 from amends._formats import LONGEST_NAME, cut, duration, enum_word, instant, micros
+from amends._timeline import intent_state
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga
 
 # Piped output is not wrapped, so that grep finds whole lines.
@@ -38,6 +39,8 @@ STATE_STYLES = {
     "SKIPPED": QUIET,
     "FAILED": BAD,
     "WAITING": BUSY,
+    "SLEEPING": BUSY,
+    "TIMED_OUT": QUIET,
     "QUEUED": BUSY,
 }
 OUTCOME_STYLES = {
@@ -175,13 +178,15 @@ class _IntentColumns:
         self._no_method = "(performed by the client)" if saga.client_driven else ""
         self._step = max((len(cut(intent.step, LONGEST_NAME)) for intent in saga.intents), default=0)
         self._direction = max((len(_direction(intent.direction)) for intent in saga.intents), default=0)
-        self._state = max((len(_intent_state(intent)) for intent in saga.intents), default=0)
+        self._state = max((len(intent_state(intent)) for intent in saga.intents), default=0)
 
     def line(self, intent: Intent) -> Text:
-        state = _intent_state(intent)
+        state = intent_state(intent)
         line = Text(cut(intent.step, LONGEST_NAME).ljust(self._step), "bold")
         line = Text.assemble(line, f"  {_direction(intent.direction).ljust(self._direction)}  ")
         line.append_text(state_text(state)).append(" " * (self._state - len(state) + 2))
+        if intent.HasField("sleep_duration"):
+            return line.append(f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})", QUIET)
         return line.append(cut(intent.method) or self._no_method, QUIET)
 
 
@@ -207,6 +212,8 @@ def _intent_lines(saga: Saga, intent: Intent) -> Iterator[Text]:
 
 def due_text(intent: Intent) -> str:
     """Describe an intent's `next_attempt_time`."""
+    if intent.HasField("sleep_duration"):
+        return f"sleeps until {instant(intent.next_attempt_time)}"
     what = "waits for a signal until" if intent.state == Intent.STATE_WAITING else "next attempt at"
     return f"{what} {instant(intent.next_attempt_time)}"
 
@@ -259,7 +266,3 @@ def _offset(saga: Saga, time: Timestamp) -> str:
 
 def _direction(number: Direction.ValueType) -> str:
     return enum_word(Direction.DESCRIPTOR, number).lower()
-
-
-def _intent_state(intent: Intent) -> str:
-    return enum_word(Intent.State.DESCRIPTOR, intent.state)

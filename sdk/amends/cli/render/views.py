@@ -13,7 +13,7 @@ from rich.live import Live
 from rich.text import Text
 
 from amends._formats import LONGEST_NAME, cut, enum_word, instant
-from amends._timeline import timeline
+from amends._timeline import intent_state, timeline
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
 from amends.cli.render.show import (
@@ -172,7 +172,7 @@ def _line(time: Timestamp, text: Text) -> Text:
 def _call(intent: Intent) -> Text:
     direction = enum_word(Direction.DESCRIPTOR, intent.direction).lower()
     line = Text.assemble((cut(intent.step, LONGEST_NAME), "bold"), f"  {direction}  ")
-    line.append_text(state_text(enum_word(Intent.State.DESCRIPTOR, intent.state)))
+    line.append_text(state_text(intent_state(intent)))
     if intent.attempt_count:
         line.append(f"  #{intent.attempt_count}")
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:

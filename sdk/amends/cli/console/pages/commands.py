@@ -8,6 +8,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from amends._bulk import RESOLVE_TIMEOUT_S
+from amends._waits import answer_fields
 from amends.cli.console.forms import ACTOR, confirm
 from amends.cli.console.visit import Visit
 from amends.cli.json_input import load_json
@@ -31,12 +32,14 @@ async def abort(visit: Visit) -> Response:
 async def signal(visit: Visit) -> Response:
     saga, step = await visit.api.get(visit.request.path_params["id"]), visit.query.get("step", "")
     definition = await visit.definition(saga.definition_name, saga.definition_version)
-    kind = next((each.signal.message_type for each in definition.steps if each.name == step), "")
-    if not kind:
+    wait = next((each.signal for each in definition.steps if each.name == step and each.HasField("signal")), None)
+    if wait is None:
         raise HTTPException(404, "The saga has no such signal.")
-    empty = GetMessageClass(pool_of(definition).FindMessageTypeByName(kind))()
+    empty = GetMessageClass(pool_of(definition).FindMessageTypeByName(wait.message_type))()
+    answers = answer_fields(empty.DESCRIPTOR) if wait.single_answer else []
     for field in empty.DESCRIPTOR.fields:
-        if field.has_presence and field.message_type is None:  # dataclass fields would be missing from the example
+        # Dataclass fields would be missing from the example. It has no answer, so that the operator must choose one.
+        if field.has_presence and field.message_type is None and field not in answers:
             setattr(empty, field.name, field.default_value)
     example = MessageToDict(empty, always_print_fields_with_no_presence=True)
 
@@ -48,7 +51,9 @@ async def signal(visit: Visit) -> Response:
         await visit.api.call_once(visit.api.sagas.SignalSaga, request)
 
     back = f"/sagas/{saga.saga_id}"
-    return await confirm(visit, "signal", apply, back=back, saga=saga, kind=empty.DESCRIPTOR, example=example)
+    return await confirm(
+        visit, "signal", apply, back=back, saga=saga, kind=empty.DESCRIPTOR, answers=answers, example=example
+    )
 
 
 async def retry(visit: Visit) -> Response:
