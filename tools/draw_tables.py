@@ -12,6 +12,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from enum import Enum
 from itertools import pairwise
 from pathlib import Path
@@ -23,7 +24,7 @@ from sqlalchemy import Table
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-from amends import barrier
+from amends import Saga, barrier
 from amends.testing._matrix.cases import cases_of
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.transitions import INTENT_TRANSITIONS, SAGA_TRANSITIONS
@@ -127,7 +128,10 @@ def faults() -> str:
     for case in cases:
         calls.setdefault((f"`{case.fault}`", case.story), set()).add(case.call)
     every_call = max(calls.values(), key=len)
-    calls |= {(f"`{case.fault}`", case.story): {case.call} for case in cases_of(trip) if case.call == "signal"}
+    sleeper = Saga("sleeper", input=trip.input_class)
+    sleeper.sleep("pause", timedelta(seconds=1))
+    waits = (*cases_of(trip), *cases_of(sleeper))
+    calls |= {(f"`{case.fault}`", case.story): {case.call} for case in waits if case.call in ("signal", "sleep")}
     rows = ((*fault, "all" if found == every_call else ", ".join(sorted(found))) for fault, found in calls.items())
     return table(("Fault", "What happens", "Calls"), rows)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
-from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.empty_pb2 import Empty
@@ -36,7 +36,7 @@ from amends._definition.references import FailureReference, Scope, message_refer
 from amends._definition.saga import Saga
 from amends._definition.steps import SideCalls, StepKind, StepOptions, can_be_undone
 from amends._definition.templates import template_of
-from amends.errors import DefinitionError
+from amends.errors import DefinitionError, UnknownFieldError
 from amends.v1.saga_definition_pb2 import Step
 from amends.v1.saga_service_pb2 import AnnounceStepRequest, CommitSagaRequest, ExecuteStepRequest
 
@@ -264,6 +264,16 @@ class SagaReferences:
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
+
+    if not TYPE_CHECKING:  # A type checker must still report every unknown attribute.
+
+        def __getattr__(self, name: str) -> object:
+            if name in ("sleep", "wait_for", "wait_for_first"):
+                raise UnknownFieldError(
+                    f"a client-driven saga has no {name}(), because no coordinator can resume its code: declare the"
+                    " saga with amends.Saga, or use asyncio.sleep for a short pause that need not survive a crash"
+                )
+            return object.__getattribute__(self, name)
 
     @property
     def failure(self) -> FailureReference:

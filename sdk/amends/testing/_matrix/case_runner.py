@@ -169,6 +169,9 @@ class CaseRunner:
             handle = await self._start(world)
             for step in self._matrix.signals:
                 self._spawn(self._deliver_signal(step))
+            for injector in self.script.injectors:
+                if isinstance(injector, SignalFault) and injector.at[0] not in self._matrix.signals:
+                    self._spawn(self._interrupt_timer(injector))
             saga = await self._until_ended()
             for fault in environment.coordinator_faults():
                 self.add_finding(f"the coordinator itself failed: {fault}")
@@ -350,6 +353,15 @@ class CaseRunner:
             await self.script.lifted.wait()
             if {again, await self._signal(step)} != {accepted}:
                 self.add_finding(f"S11: the repeated signal of {step} got another answer")
+
+    async def _interrupt_timer(self, fault: SignalFault) -> None:
+        """Apply a fault to a sleep, or to a wait that gets no signal."""
+        await self.script.waiting[fault.at[0]].wait()
+        fault.fires(*fault.at)
+        if fault.delivery in (Delivery.AFTER_KILL, Delivery.BEFORE_KILL):
+            self._kill()
+        elif fault.delivery is Delivery.AFTER_ABORT:
+            await self.abort()
 
     async def _signal(self, step: str) -> bool:
         try:

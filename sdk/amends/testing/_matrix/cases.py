@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from amends._definition.saga import Saga
 from amends._definition.steps import Step, StepKind, ancestors_of
+from amends._waits import DEFAULT_SAGA_TIMEOUT
 from amends.testing._matrix import catalogue, faults
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
 from amends.v1 import annotations_pb2
@@ -26,7 +28,7 @@ COMMITTED, COMPENSATED = "COMMITTED", "COMPENSATED"
 FORWARD, BACK, EITHER = frozenset({COMMITTED}), frozenset({COMPENSATED}), frozenset({COMMITTED, COMPENSATED})
 
 SHORT_TIMEOUT_S = 60.0
-"""A saga with a shorter timeout may roll back on a transient fault."""
+"""A saga whose sleeps leave less of its timeout may roll back on a transient fault."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +38,7 @@ class FaultCase:
     Attributes:
         saga: The saga's name.
         step: The affected step, or "" in the case without a fault.
-        call: "action", "compensation", "null-compensation", "lookup", "lookup-of-nothing" or "signal".
+        call: "action", "compensation", "null-compensation", "lookup", "lookup-of-nothing", "signal" or "sleep".
         fault: The fault's name.
         story: A one-sentence description of the fault.
         ends: The states in which the saga may end.
@@ -67,7 +69,9 @@ def cases_of(saga: AnySaga) -> tuple[FaultCase, ...]:
 class Cases:
     def __init__(self, saga: AnySaga) -> None:
         self._saga = saga
-        self._short_timeout = saga.timeout is not None and saga.timeout.total_seconds() < SHORT_TIMEOUT_S
+        forms = [step.options.form for step in saga.steps if self._can_roll_back(step)]
+        spare = (saga.timeout or DEFAULT_SAGA_TIMEOUT) - sum((each.sleep.ToTimedelta() for each in forms), timedelta())
+        self._short_timeout = spare.total_seconds() < SHORT_TIMEOUT_S
 
     def all(self) -> Iterator[FaultCase]:
         yield FaultCase(
@@ -80,6 +84,9 @@ class Cases:
             troubles=tuple,
         )
         for step in self._saga.steps:
+            if step.is_sleep:
+                yield from self._sleeps(step)
+                continue
             if not step.has_action:
                 yield from self._signals(step) if step.options.signal_class else self._compensations(step)
                 continue
@@ -120,10 +127,16 @@ class Cases:
         for fault in (*catalogue.SIGNAL_DELIVERED, catalogue.KILLED_WAITING):
             yield self._case(step, ACTION, fault, survived, call="signal")
         back = BACK if self._can_roll_back(step) else FORWARD
-        yield self._case(
-            step, ACTION, catalogue.SIGNAL_LATE, EITHER if step.options.best_effort else back, call="signal"
-        )
+        # The steps that follow a timeout may reject.
+        late = EITHER if step.options.best_effort or (step.continues_on_timeout and back is BACK) else back
+        yield self._case(step, ACTION, catalogue.SIGNAL_LATE, late, call="signal")
         yield self._case(step, ACTION, catalogue.ABORTED_WAITING, back, call="signal")
+
+    def _sleeps(self, step: AnyStep) -> Iterator[FaultCase]:
+        is_early = self._can_roll_back(step)
+        survived = EITHER if is_early and self._short_timeout else FORWARD
+        yield self._case(step, ACTION, catalogue.KILLED_SLEEPING, survived, call="sleep")
+        yield self._case(step, ACTION, catalogue.ABORTED_SLEEPING, BACK if is_early else FORWARD, call="sleep")
 
     def _late_actions(self, step: AnyStep) -> Iterator[FaultCase]:
         """Yield cases in which an action arrives during or after its compensation."""
@@ -165,7 +178,8 @@ class Cases:
 
     def _can_reject(self, step: AnyStep) -> bool:
         """Whether a failure of this step rolls the saga back."""
-        return self._can_roll_back(step) and not (step.options.best_effort or step.options.form.undo_only)
+        never_fails = step.is_sleep or step.continues_on_timeout or step.options.form.undo_only
+        return self._can_roll_back(step) and not (step.options.best_effort or never_fails)
 
     def _can_roll_back(self, step: AnyStep) -> bool:
         """Whether the saga can still roll back when this step is called."""

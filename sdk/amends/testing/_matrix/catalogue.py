@@ -204,3 +204,9 @@ SIGNAL_LATE = FaultKind("signal-late", "the signal is sent after the step's time
 ABORTED_WAITING = FaultKind(
     "abort-while-waiting", "the saga is aborted before the signal", _signal(Delivery.AFTER_ABORT)
 )
+KILLED_SLEEPING = FaultKind(
+    "killed-while-sleeping", "the coordinator is killed during the sleep", _signal(Delivery.AFTER_KILL)
+)
+ABORTED_SLEEPING = FaultKind(
+    "abort-while-sleeping", "the saga is aborted during the sleep", _signal(Delivery.AFTER_ABORT)
+)

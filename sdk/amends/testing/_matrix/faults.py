@@ -346,7 +346,7 @@ class Delivery(Enum):
 
 
 class SignalFault(Injector):
-    """Tells the case's runner how to send a step's signal."""
+    """Tells the case's runner how to send a step's signal, or how to interrupt its sleep."""
 
     def __init__(self, step: str, delivery: Delivery) -> None:
         super().__init__(step)

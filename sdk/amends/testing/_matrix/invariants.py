@@ -99,7 +99,8 @@ def _committed_means_done(seen: History) -> Iterator[str]:
         answers = {call.outcome for call in (*seen.of(name, ACTION), *seen.of(name, LOOKUP))}
         state = seen.actions.get(name)
         succeeded = SUCCEEDED in answers if step.has_action else state == SUCCEEDED
-        if not succeeded and not (step.options.best_effort and state == "FAILED"):
+        goes_on = step.options.best_effort if state == "FAILED" else step.continues_on_timeout and state == "TIMED_OUT"
+        if not (succeeded or goes_on):
             yield f"the saga is COMMITTED, but {name} never answered that it succeeded"
     for call in seen.calls:
         if call.direction == COMPENSATION:

@@ -48,7 +48,8 @@ class FaultMatrix(Generic[In, Out]):
         input: An input with which the saga commits when no fault is injected.
         world: Called once per case. Returns an async context manager that yields the `World`.
         forbid: Traits that fail a case even though the saga ended correctly.
-        signals: For each `wait_for` step, by name, a signal with which the saga commits.
+        signals: For each `wait_for` and `wait_for_first` step, by name, a signal with which the saga commits. A wait
+            with `on_timeout="continue"` may be left out. It then times out, so that its other branch is tested.
         metadata: The saga's metadata, as for `SagaClient.start`.
     """
 
@@ -64,7 +65,8 @@ class FaultMatrix(Generic[In, Out]):
     ) -> None:
         self.saga, self.input, self.world, self.forbid = saga, input, world, frozenset(forbid)
         self.signals, self.metadata = dict(signals or {}), metadata
-        if self.signals.keys() != (waits := {step.name for step in saga.steps if step.options.signal_class}):
+        waits = {step.name for step in saga.steps if step.options.signal_class}
+        if self.signals.keys() | {step.name for step in saga.steps if step.continues_on_timeout} != waits:
             raise DefinitionError(f"signals= must have exactly the wait_for steps of {saga.name!r}: {sorted(waits)}")
 
     @staticmethod
