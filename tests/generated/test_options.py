@@ -43,6 +43,8 @@ EXEMPT = {
             "Step.action",
             "Step.has_action",
             "Step.is_optional",
+            "Step.is_sleep",
+            "Step.continues_on_timeout",
             "SagaClient.list",
             "SagaClient.watch",
             "SagaHandle.get",
@@ -208,10 +210,10 @@ def test_generator_uses_every_public_option(used):
 def test_new_option_becomes_required(monkeypatch):
     before = required_options()
 
-    def sleep(self, name, *, until=None, unit: Literal["s", "ms"] = "s"): ...
+    def pause(self, name, *, until=None, unit: Literal["s", "ms"] = "s"): ...
 
-    monkeypatch.setattr(amends.Saga, "sleep", sleep, raising=False)
+    monkeypatch.setattr(amends.Saga, "pause", pause, raising=False)
     added = {"", "(name)", "(until)", "(unit)", "(unit=s)", "(unit=ms)"}
-    assert required_options() - before == {f"Saga.sleep{each}" for each in added}
+    assert required_options() - before == {f"Saga.pause{each}" for each in added}
     assert {"OpenSaga.call(compensation_retry)", "SagaClient.open(resume=rerun)", "Retry.maximum_attempts"} <= before
     assert {"Saga.for_each(kind=retriable)", "PlaceHold(scope=SCOPE_DEFINITION)", "OnUnknown.PARK"} <= before

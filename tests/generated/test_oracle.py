@@ -10,6 +10,7 @@ from tests.support.generated.scenario import CallFault, Incident, Run, Saga, Sce
 
 A, B = Step("a"), Step("b")
 REJECTED = Step("b", behavior="reject")
+SILENT = Step("c", "wait_for", wait_s=1, answer="flag", continues=True, signal_s=None)
 LOSSY = (CallFault("late", count=8),)
 COMMITTED = Summary("COMMITTED", False, "", "", (), ())
 COMPENSATED = Summary("COMPENSATED", False, "b", "SCRIPTED", (), ())
@@ -43,6 +44,13 @@ def rules(steps, summary, history, *, saga=None, incidents=(), **told):
         ((replace(A, participant="right"),), COMMITTED, "+a", ["wrong-request"]),
         ((replace(A, behavior="abort"),), COMMITTED, "+a", ["abort-ignored"]),
         ((Step("a", "wait_for"),), COMMITTED, "", ["missing-effect"]),
+        ((A, Step("c", "sleep", wait_s=1), B), COMMITTED, "+a +b", []),
+        ((A, Step("c", "sleep", wait_s=2), B), COMMITTED, "+a +b", ["woke-early"]),
+        ((Step("b", "sleep"),), COMPENSATED, "", ["healthy-rolled-back"]),
+        ((A, SILENT, replace(B, when="timed_out:c")), COMMITTED, "+a +b", []),
+        ((A, SILENT, replace(B, when="timed_out:c")), COMMITTED, "+a", ["missing-effect"]),
+        ((A, SILENT, replace(B, when="answer:c:flag")), COMMITTED, "+a +b", ["effect-left"]),
+        ((replace(SILENT, signal_s=0),), COMMITTED, "", ["timed-out-without-cause"]),
         ((A, Step("c", "on_compensated")), COMMITTED, "+a +c", ["effect-left"]),
         ((A, REJECTED), COMPENSATED, "+a -a", []),
         ((A, REJECTED), COMPENSATED, "+a", ["effect-left"]),

@@ -96,6 +96,7 @@ ALONE = Scenario(shape="C", guarantee=KEY)
 DECLINES = Scenario(shape="C", declines=True, released=True, outages=False)
 ADDED = replace(ALONE, redeploys=True, outages=False)
 WITHOUT = (
+    Without("sleep_has_ended", _always, Scenario(shape="S"), "S3"),
     Without("is_open", _whatever_attempt, Scenario(shape="C", rounds=2), "S2"),
     Without("is_proof", _every_refusal, replace(ALONE, rounds=2), "S4"),
     Without("response_is_final", _always, replace(ALONE, rounds=2, declines=True), "S4"),

@@ -102,6 +102,15 @@ def accept_late_signals(monkeypatch):
     monkeypatch.setattr(flow, "_has_timed_out", lambda *_: False)
 
 
+def restart_timers(monkeypatch):
+    """Give a sleep its whole time again in every decision."""
+
+    def restarted(draft, action, duration_us):
+        return draft.put(action, next_attempt_time=draft.at.now + duration_us).next_attempt_time
+
+    monkeypatch.setattr(flow, "_start_timer", restarted)
+
+
 PLANTED = (
     (guess_the_pivot, replace(ONE_STEP, shape="CP"), "S6"),
     (forget_orphans, ONE_STEP, "S4"),
@@ -111,6 +120,7 @@ PLANTED = (
     (drop_finish_effect, ONE_STEP, "S11"),
     (drop_due_time, ONE_STEP, "L1"),
     (accept_late_signals, replace(ONE_STEP, shape="W"), "S12"),
+    (restart_timers, replace(ONE_STEP, shape="S"), "S12"),
 )
 
 

@@ -31,7 +31,7 @@ SCENARIOS = (
     Scenario(shape="R", operator=True, wiring=True),
     Scenario(shape="R", guarantee=Guarantee.KEY, already_done=True, refusals=2),
     Scenario(shape="O", terminate=True),
-    *(Scenario(shape=shape, outages=False) for shape in ("U-O!-O?-W", "W~", "O+", "O+~")),
+    *(Scenario(shape=shape, outages=False) for shape in ("U-O!-O?-W", "W~", "S-T", "O+", "O+~")),
     Scenario(shape="R!-W", operator=True, terminate=True),
     Scenario(shape="R~", guarantee=Guarantee.KEY, already_done=True),
     Scenario(shape="P-R", operator=True, terminate=True, crashes=False, timeouts=False, outages=False),

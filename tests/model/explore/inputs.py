@@ -27,7 +27,7 @@ from amends_coordinator.core.model.events import (
     Woken,
 )
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.plan import SignalPlan
+from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
 from tests.model.explore.canonical import NODE
 from tests.model.explore.shapes import FAR_US, GRACE_US, TICK_US
@@ -112,7 +112,7 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
 
 
 def _signals(saga, scenario):
-    for step in (each for each in saga.plan.steps if isinstance(each.form, SignalPlan)):
+    for step in (each for each in saga.plan.steps if isinstance(each.form, SignalPlan | SleepPlan)):
         yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no"))
         wait = saga.intent(step.name, ACTION)
         if scenario.timeouts and wait is not None and wait.next_attempt_time is not None:

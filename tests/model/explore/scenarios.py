@@ -171,6 +171,20 @@ def _flow() -> list[Scenario]:
     ]
 
 
+def _timers() -> list[Scenario]:
+    """Sleeps, and waits that continue on their timeout."""
+    base = replace(PLAIN, lookup=False)
+    calm = replace(base, crashes=False, timeouts=False, aborts=False)
+    shapes = ("S", "T", "T~", "S!-S?", "C-S", "S-P", "P-S", "P-T", "(S|C)", "(S|T)", "S-W")
+    return [
+        *(replace(base, shape=shape, soft_aborts=True) for shape in shapes),
+        *(replace(calm, shape=shape, operator=True, terminate=True) for shape in (*shapes, "P-(S|R)", "P-S-R")),
+        *(replace(base, shape=shape, clock_faults=True, late=True) for shape in ("S", "P-S", "T")),
+        *(replace(calm, shape=shape, restores=True) for shape in ("S", "T", "P-S")),
+        replace(base, shape="C-T-P-S-R"),
+    ]
+
+
 def _barriers() -> list[Scenario]:
     """Rejections that a barrier stores as responses, and barriers without a row for an action that happened."""
     found: list[Scenario] = []
@@ -221,14 +235,15 @@ def _restores() -> list[Scenario]:
     ]
 
 
-FLOW, BARRIERS = tuple(_flow()), tuple(_barriers())
+TIMERS = tuple(_timers())
+FLOW, BARRIERS = (*_flow(), *TIMERS), tuple(_barriers())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:
     """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
     if scenario in FLOW:
-        return scenario.shape.count("-") < 2 and not re.search("C[23]|P-R2", scenario.shape)
+        return scenario.shape.count("-") < 2 and not re.search(r"C[23]|P-R2|S\|R", scenario.shape)
     if scenario in BARRIERS:
         return scenario.shape in KINDS_ALONE and not scenario.lookup
     if scenario.restores:

@@ -19,6 +19,7 @@ from amends_coordinator.core.model.plan import (
     Rejection,
     RetryPlan,
     SignalPlan,
+    SleepPlan,
     StepPlan,
     UnreadableResponseError,
 )
@@ -45,6 +46,8 @@ KINDS = {
     "R": StepKind.RETRIABLE,
     "U": StepKind.COMPENSATABLE,  # undo-only
     "W": StepKind.READ_ONLY,  # waits for a signal
+    "T": StepKind.READ_ONLY,  # waits for a signal, and continues on its timeout
+    "S": StepKind.READ_ONLY,  # sleeps
     "L": StepKind.READ_ONLY,  # polls
 }
 
@@ -156,8 +159,11 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
         step = replace(step, action=action, compensation=undo)
     if letter == "U":
         step = replace(step, action=NO_CALL, lookup=None, lookup_seals=False, form=UNDO_ONLY)
-    elif letter == "W":
-        step = replace(step, action=NO_CALL, form=SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__))
+    elif letter in "WT":
+        wait = SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__, continues_on_timeout=letter == "T")
+        step = replace(step, action=NO_CALL, form=wait)
+    elif letter == "S":
+        step = replace(step, action=NO_CALL, form=SleepPlan(duration_us=2 * TICK_US))
     elif letter == "L":
         step = replace(step, form=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
     if size := marks.strip("?!~*/^"):

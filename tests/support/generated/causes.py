@@ -42,10 +42,19 @@ class Causes:
         """Whether a restart with an earlier clock can hide the age of the step's key."""
         return bool(step.window_s) and "clock_correction" in self._kinds
 
+    @property
+    def can_shorten_timers(self):
+        return any(kind.startswith("clock") for kind in self._kinds)
+
+    def can_miss_signal(self, step):
+        return step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
+
     def can_fail(self, step):
         """Whether the step's action can end without a success."""
+        if step.is_timer:
+            return step.behavior == "decline"
         if step.form == "wait_for":
-            return step.behavior == "decline" or step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
+            return step.behavior == "decline" or self.can_miss_signal(step)
         if step.form == "effect":
             return bool(step.behavior or step.caller) or self.stops_client or self.can_expire(step)
         if step.behavior in ("reject", "decline") or step.polls == NEVER or self._hits(step, "hung"):
@@ -119,6 +128,8 @@ class Causes:
 
     def can_park(self, step):
         """Whether any call of the step can need an operator."""
+        if step.is_timer:
+            return False
         is_refused = step.undo_behavior == "reject" or self._meets_old_instance(step)  # its action may have no row
         return self.can_fail(step) or self.can_be_unknown(step) or is_refused
 
@@ -151,7 +162,7 @@ class Causes:
         return total_s + sum(run.delay_s + saga.idle_timeout_s * self.can_go_idle() for run in saga.runs)
 
     def _step_s(self, step):
-        if step.form in ("wait_for", "poll") and not step.faults and not step.behavior:
+        if step.form in ("wait_for", "poll", "sleep") and not step.faults and not step.behavior:
             wait_s = step.wait_s + SLACK_S
         elif step.best_effort and step.retry == "short" and not step.lookup:
             return SHORT_BUDGET_S + (step.timeout_s or 5) + 2 * SLACK_S  # however long the outage lasts

@@ -11,6 +11,7 @@ import amends
 from amends import is_one_of, is_set, not_
 from amends.errors import (
     CoordinatorUnavailableError,
+    InvalidRequestError,
     OutputPurgedError,
     SagaCompensated,
     SagaCompensationFailed,
@@ -22,6 +23,7 @@ from amends.v1 import saga_pb2
 from tests.support.generated import options
 from tests.support.generated.options import RETRIES, given, seconds
 from tests.support.generated.participants import Receipt, Refund, Undo, Work
+from tests.support.generated.scenario import ANSWERS
 from tests.support.generated.services import is_protobuf, methods_of
 
 
@@ -50,6 +52,14 @@ class Decision:
     approved: bool
 
 
+@dataclass
+class Reply(Decision):
+    count: int | None = None
+    flag: bool | None = None
+    text: str | None = None
+    lines: list[str] | None = None
+
+
 class Builder:
     """Adds the steps of one generated saga to an `amends.Saga`."""
 
@@ -57,7 +67,7 @@ class Builder:
         self._saga, self._steps = saga, {}
         output = Receipt if saga.output else None
         self.built = amends.Saga(saga.name, input=Order, output=output, **options.saga_options(saga))
-        forms = {"undo_only": self._undo_only, "wait_for": self._wait_for, "poll": self._poll}
+        forms = {"undo_only": self._undo_only, "wait_for": self._wait_for, "poll": self._poll, "sleep": self._sleep}
         for step in saga.steps:
             self._steps[step.name] = forms.get(step.form, self._call)(step)
         if saga.output:
@@ -125,7 +135,13 @@ class Builder:
     def _wait_for(self, step):
         checks = step.checks_response or step.behavior == "decline"
         chosen = given(rejected_if=(lambda decision: not_(decision.approved)) if checks else None)
-        return self.built.wait_for(step.name, Decision, timeout=seconds(step.wait_s), **chosen, **self._flow(step))
+        chosen |= {"on_timeout": "continue" if step.continues else "fail", **self._flow(step)}
+        if step.answer:
+            return self.built.wait_for_first(step.name, Reply, timeout=seconds(step.wait_s), **chosen)
+        return self.built.wait_for(step.name, Decision, timeout=seconds(step.wait_s), **chosen)
+
+    def _sleep(self, step):
+        return self.built.sleep(step.name, seconds(step.wait_s), **self._flow(step))
 
     def _poll(self, step):
         chosen = options.action_options(step)
@@ -168,8 +184,13 @@ class Builder:
         return chosen
 
     def _condition(self, when):
-        if when.startswith("ran:"):
-            return is_set(self._steps[when.removeprefix("ran:")].response)
+        match when.split(":"):
+            case "ran", name:
+                return is_set(self._steps[name].response)
+            case "timed_out", name:
+                return self._steps[name].timed_out
+            case "answer", name, answer:
+                return is_set(getattr(self._steps[name].response, answer))
         express, gold = self.built.input.express, is_one_of(self.built.input.tier, "gold", "platinum")
         return {"express": express, "standard": not_(express), "gold": gold, "not_gold": not_(gold)}[when]
 
@@ -262,6 +283,12 @@ async def _signal(client, evidence, step, delay_s):
     decision = Decision(f"{evidence.saga_id}/{step.name}#1", approved=step.behavior != "decline")
     handle = client.handle(build(evidence.saga)[0], evidence.saga_id)
     await asyncio.sleep(delay_s)
+    if step.answer:
+        for answers in ({}, ANSWERS):
+            with suppress(InvalidRequestError, SagaNotFoundError):
+                await client.signal(evidence.saga_id, step.name, Reply(**vars(decision), **answers))
+                raise AssertionError(f"step {step.name} accepted {len(answers)} answers")
+        decision = Reply(**vars(decision), **{step.answer: ANSWERS[step.answer]})
     with suppress(SignalNotExpectedError):
         while True:
             try:

@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 from tests.support.generated.scenario import (
+    ANSWERS,
     NEVER,
     PARTICIPANTS,
     STATIC,
@@ -38,7 +39,8 @@ INCIDENTS += (
 )
 GUARDS = ("barrier", "barrier", "barrier", "key", "key", "none", "provider", "upgraded", "rolling", "naive")
 BUDGETS = ("short", "short", "one_attempt", "two_attempts", "two_refusals")
-READ_FORMS = ("read_only", "wait_for", "poll")
+READ_FORMS = ("read_only", "wait_for", "poll", "sleep")
+NO_RESPONSE = ("undo_only", "sleep")
 THEMES = ("decline", "decline", "decline", "reject", "abort", "fail", "effects", "effects", "effects")
 LOW_MEMORY_EVERY = 6
 """Client-driven sagas get a small memory budget in one of this many seeds."""
@@ -103,6 +105,8 @@ def _repeatable(saga):
     steps = [replace(step, form="step") if step.form == "effect" else step for step in saga.steps]
     steps = [replace(step, reads="") if step.reads in varying else step for step in steps]
     steps = [replace(step, at_most_once=False, window_s=None, conflicts=False, codes="", polls=1) for step in steps]
+    # A wait that timed out after the backup could get its repeated signal, and take the other branch.
+    steps = [replace(step, continues=False, when="" if "timed_out" in step.when else step.when) for step in steps]
     return replace(saga, steps=tuple(steps), start_s=0, timeout_s=300, wait_timeout_s=None)
 
 
@@ -214,7 +218,7 @@ class Dice(random.Random):
         has_output = [step.name for step in steps if _has_ticket(step) and step.form != "on_compensated"]
         return Saga(
             name,
-            tuple(replace(step, wait_s=min(step.wait_s, timeout_s or NEVER)) for step in steps),
+            _within(steps, timeout_s or NEVER),
             runs=self._runs(steps) if is_driven else (),
             commands=tuple(command for command in commands if self.chance(0.2 * self.trouble)),
             start_s=self.maybe(0.3, (0.05, 0.3, 3), 0),
@@ -246,13 +250,16 @@ class Dice(random.Random):
     def _with_flow(self, step, earlier):
         """Add dependencies, a condition, a reference to other data and a fan-out."""
         step = replace(step, after=self._after(step, earlier))
-        known = [each for each in earlier if each.name in ancestors(earlier, step) and each.form != "undo_only"]
+        known = [each for each in earlier if each.name in ancestors(earlier, step) and each.form not in NO_RESPONSE]
         single = [each for each in known if each.items is None]
         when = self.maybe(0.2, ("express", "standard", "gold", "not_gold", *(f"ran:{each.name}" for each in single)))
+        when = self.maybe(0.6, [condition for each in known for condition in _branches(each)], when)
         step = replace(step, when=when, routing=self.maybe(0.15, ("input",), step.routing))
-        if step.form in ("undo_only", "wait_for"):
+        if step.form in (*NO_RESPONSE, "wait_for"):
             must_be = step.behavior and any(each.form in ("pivot", "retriable") for each in earlier)
             return replace(step, best_effort=step.form == "wait_for" and bool(must_be or self.chance(0.3)))
+        guarded = when.split(":")[1] if when.startswith(("ran:", "answer:")) else ""
+        known = [each for each in known if not _branches(each) or each.name == guarded]
         reads = self.maybe(0.5, ("id", "key", "key_uuid", "input", *(each.name for each in known for _ in "..")))
         step = replace(step, reads=reads, best_effort=step.form not in ("step", "pivot") and self.chance(0.35))
         can_fan_out = step.form in ("step", "read_only", "retriable") and sum(e.items is not None for e in earlier) < 2
@@ -332,7 +339,11 @@ class Dice(random.Random):
         if form == "wait_for":
             signal_s = self.maybe(0.3 * self.trouble, (None, 4, 15), self.choice((0, 0.1, 1)))
             behavior = self.maybe(0.2 * self.trouble, ("decline",))
-            return Step(name, form, wait_s=self.choice((3, 10)), signal_s=signal_s, behavior=behavior)
+            wait = Step(name, form, wait_s=self.choice((3, 10)), behavior=behavior, continues=self.chance(0.4))
+            signal_s = self.maybe(0.5 * wait.continues, (None, 15), signal_s)
+            return replace(wait, signal_s=signal_s, answer=self.maybe(0.5, list(ANSWERS)))
+        if form == "sleep":
+            return Step(name, form, wait_s=self.choice((0.2, 3, 10)))
         if form in ("step", "effect", "undo_only"):
             step = self._with_undo(step)
         if form == "effect":
@@ -426,4 +437,17 @@ class Dice(random.Random):
 
 
 def _has_ticket(step):
-    return step.items is None and step.form != "undo_only"
+    return step.items is None and step.form not in NO_RESPONSE and not _branches(step)
+
+
+def _branches(step):
+    """Return the conditions on how a wait ended. Only a step with such a condition may read the wait."""
+    answers = [step.answer, *ANSWERS][:3] if step.answer else []
+    timeouts = [f"timed_out:{step.name}", f"ran:{step.name}"] if step.continues else []
+    return [*(f"answer:{step.name}:{each}" for each in answers), *timeouts]
+
+
+def _within(steps, timeout_s):
+    """Shorten each wait to the saga's timeout, and all timers together to less than it."""
+    share_s = round(timeout_s / (1 + sum(step.is_timer for step in steps)), 3)
+    return tuple(replace(step, wait_s=min(step.wait_s, share_s if step.is_timer else timeout_s)) for step in steps)

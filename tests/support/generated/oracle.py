@@ -5,6 +5,7 @@ operator has settled every dead letter truthfully, so only `unproven` excuses wr
 participant has no barrier.
 """
 
+import math
 from collections import defaultdict
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from tests.support.generated.causes import Causes
 from tests.support.generated.evidence import BY_HAND, live_tickets
 from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors
 
-READ_FORMS = ("read_only", "wait_for", "poll")
+READ_FORMS = ("read_only", "wait_for", "poll", "sleep")
 UNDOABLE_FORMS = ("step", "effect", "undo_only")
 
 
@@ -61,7 +62,7 @@ class Oracle:
                 found += self._check_effects(step, name)
                 found += [*self._check_timing(step, name), *self._check_order(step, name)]
                 found += self._check_attempts(step, name)
-            found += self._check_flow(step)
+            found += [*self._check_flow(step), *self._check_timer(step)]
         found += [*self._check_restore(), *self._check_retention()]
         return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_rerun()]
 
@@ -109,6 +110,8 @@ class Oracle:
             return None
         if self._was("waive", name) and not self._of(name, "do"):
             return False
+        if step.continues and not self._was("signal", name):
+            return False
         if step.items_from and self._was("waive", step.items_from):
             return False
         return self._is_due_for_client(step) if self._saga.runs else True
@@ -124,10 +127,33 @@ class Oracle:
         return step.name in evidence.attempted and (step.form in ("pivot", "retriable") or None)
 
     def _condition_holds(self, step):
-        if not step.when.startswith("ran:"):
-            return step.when not in ("standard", "not_gold")
-        other = self._saga.step(step.when.removeprefix("ran:"))
-        return bool(self._is_due(other, other.name))
+        test, *names = step.when.split(":")
+        if not names:
+            return _may_run(step)
+        other = self._saga.step(names[0])
+        if test == "timed_out":
+            return self._has_expired(other)
+        return bool(self._is_due(other, other.name)) and (test == "ran" or names[1] == other.answer)
+
+    def _has_expired(self, step):
+        """Whether a timer certainly ran for its whole time. Only a committed saga shows that it was reached."""
+        is_cut_short = self._was("signal", step.name) or self._was("waive", step.name)
+        return step.is_timer and self._committed and self._condition_holds(step) and not is_cut_short
+
+    def _check_timer(self, step):
+        """S3: a timer holds back all that follows it for its whole time. S11: a timely signal beats the timeout."""
+        if not self._has_expired(step):
+            return
+        if step.continues and not self._causes.can_miss_signal(step):
+            yield "timed-out-without-cause", f"step {step.name} did not take its signal"
+        earlier = [(each, name) for each in self._dependencies(step) for name in each.names]
+        settled = [name for each, name in earlier if not (self._is_unordered(each, name) or self._was("resolve", name))]
+        began_s = max([self._saga.start_s, *(row.time_s for name in settled for row in self._of(name, "do")[:1])])
+        later = [name for each in self._saga.steps if step in self._dependencies(each) for name in each.names]
+        events = [*self._evidence.outcomes, *(row for name in later for row in self._rows[name])]
+        took_s = min((each.time_s for each in events), default=math.inf) - began_s
+        if took_s < step.wait_s - 0.001 and not self._causes.can_shorten_timers:
+            yield "woke-early", f"step {step.name} took {took_s:.3f} s instead of {step.wait_s} s"
 
     def _check_effects(self, step, name):
         """S3 and S4: each due effect exists exactly once, no other remains, and nothing is undone that was not done."""
@@ -150,7 +176,7 @@ class Oracle:
         due = self._is_due(step, name) if self._committed or step.form == "on_compensated" else False
         if due and not live:
             yield "missing-effect", f"the saga is {state}, but {counts}"
-        if due is False and live and not (is_excused and step.form in UNDOABLE_FORMS and self._condition_holds(step)):
+        if due is False and live and not (is_excused and step.form in UNDOABLE_FORMS and _may_run(step)):
             yield "effect-left", f"the saga is {state}, but {counts}"
 
     def _check_timing(self, step, name):
@@ -212,12 +238,12 @@ class Oracle:
         failed = [name for name in summary.failed_steps if name in step.names]
         if failed and not (step.best_effort and self._has_cause_to_fail(step)):
             yield "failed-without-cause", f"step {failed[0]} is reported as failed"
-        if step.when in ("standard", "not_gold") and rows:
+        if not _may_run(step) and rows:
             yield "skipped-step-called", f"the condition of step {step.name} is false"
         if not self._committed or not step.names or not self._is_due(step, step.names[0]):
             return
         never_succeeds = step.polls == NEVER or (step.behavior in ("reject", "decline") and step.attempts == "all")
-        began = self._was("signal", step.name) if step.form == "wait_for" else rows
+        began = self._was("signal", step.name) if step.form == "wait_for" else rows or step.form == "sleep"
         if step.form in READ_FORMS and (never_succeeds or not began) and self._is_due(step, step.names[-1]):
             yield "missing-effect", f"the saga is COMMITTED, but step {step.name} did not succeed"
         if step.form == "step" and step.behavior == "abort" and not any(self._was("resolve", n) for n in step.names):
@@ -353,6 +379,8 @@ class Oracle:
             return step.behavior == "abort"
         if reason == "SIGNAL_TIMED_OUT" and self._was("signal", step.name):
             return False
+        if step.is_timer:
+            return step.behavior == "decline" and not step.best_effort and reason == "SIGNAL_REJECTED"
         ran_in_time = self._of(step.name, "do") and all(name != "TimeoutError" for name, _ in self._evidence.errors)
         if step.form == "effect" and ran_in_time and reason == "OUTCOME_UNKNOWN":
             return self._causes.can_miss_report(step)
@@ -391,6 +419,10 @@ class Oracle:
         is_assumed = any(self._may_leave_unclaimed(number) for number in self._evidence.committers)
         if self._summary.unproven and not (is_assumed or self._evidence.pause or any(map(causes.can_be_unknown, weak))):
             yield "unproven-without-cause", "every call had a definite outcome or a barrier"
+
+
+def _may_run(step):
+    return step.when not in ("standard", "not_gold")
 
 
 def _precedes(rows, others):

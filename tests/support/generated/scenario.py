@@ -26,6 +26,8 @@ STATIC = "legacy"
 PROTOBUF_GUARDS = ("barrier", "key", "naive")
 EXACT_GUARDS = ("barrier", "provider", "rolling")
 UNGUARDED = ("none", "naive")
+ANSWERS = {"count": 0, "flag": False, "text": "", "lines": []}
+"""The answers of a `wait_for_first`, with values that Python finds false."""
 
 LONGEST_DELAY_S = 12
 """The network delivers every request within this time, or never."""
@@ -52,7 +54,8 @@ class Step:
         protobuf: The step calls a `method()` of a protobuf service, if its guard has one, instead of a function.
         routing: How the step selects its participant: by "name", from the "input", or by its "service" alone.
         after: The dependencies of a declared step. None means all earlier steps.
-        when: "express", "standard", "gold", "not_gold", or "ran:STEP". The input is express and gold.
+        when: "express", "standard", "gold", "not_gold", "ran:STEP", "timed_out:STEP" or "answer:STEP:ANSWER". The input
+            is express and gold.
         reads: What the request refers to: "id", "key", "key_uuid", "input", or the name of a step.
         items: The length of the list, which makes the step a `for_each`.
         items_from: The read-only step that returns the list. Default: the input has it.
@@ -68,7 +71,9 @@ class Step:
         attempts: Which attempts show `behavior`: "all", the "first" or the "retries". For an effect these are runs.
         undo_behavior: Like `behavior`, for the compensation's attempts up to `undo_attempts`.
         conflicts: A key-only participant answers a repeated key with ALREADY_EXISTS.
-        wait_s: The timeout of a `wait_for` or `poll`.
+        wait_s: The timeout of a `wait_for` or `poll`, or the duration of a `sleep`.
+        answer: One of `ANSWERS`, which the client sends. It makes a `wait_for` a `wait_for_first`.
+        continues: The wait continues on its timeout.
         signal_s: When the client sends the signal, or None for never.
         polls: The number of the first poll that finds the operation done.
         parallel: The client runs this step concurrently with the previous one.
@@ -108,6 +113,8 @@ class Step:
     undo_attempts: int = 1
     conflicts: bool = False
     wait_s: float = 10
+    answer: str = ""
+    continues: bool = False
     signal_s: float | None = 0
     polls: int = 1
     parallel: bool = False
@@ -115,6 +122,11 @@ class Step:
     optional: bool = False
     protobuf: bool = False
     faults: tuple[CallFault, ...] = ()
+
+    @property
+    def is_timer(self):
+        """Whether a healthy saga may spend all of `wait_s` in the step."""
+        return self.form == "sleep" or self.continues
 
     @property
     def names(self):
