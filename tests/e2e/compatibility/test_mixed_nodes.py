@@ -6,7 +6,18 @@ from datetime import timedelta
 
 import pytest
 
-from amends import Compensated, Guarantee, ParticipantServer, Rejected, Retry, Saga, SagaClient, Service, current_step
+from amends import (
+    Compensated,
+    CoordinatorError,
+    Guarantee,
+    ParticipantServer,
+    Rejected,
+    Retry,
+    Saga,
+    SagaClient,
+    Service,
+    current_step,
+)
 from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.ledger.factory import upgrade
@@ -92,3 +103,32 @@ async def test_restored_saga_waits_for_a_current_node(old, postgres_database, tm
         assert (await new.client.get("s")).failure.reason == ""
         await OperatorServiceStub(new.channel).ReleaseHold(ReleaseHoldRequest(scope=Hold.SCOPE_EVERYTHING))
         assert (await new.client.handle(saga, "s").wait(BOUND)).unproven
+
+
+@dataclass
+class Reply:
+    accepted: bool | None = None
+
+
+async def test_older_node_neither_starts_nor_runs_a_sleep_or_a_new_wait(old, postgres_database, tmp_path):
+    second, sagas = timedelta(seconds=1), [Saga(name, input=Payment) for name in ("sleeps", "first", "continues")]
+    sagas[0].sleep("pause", 2 * second)
+    sagas[1].wait_for_first("reply", Reply, timeout=2 * second, best_effort=True)
+    sagas[2].wait_for("reply", Reply, timeout=2 * second, on_timeout="continue")
+    await old.start()
+    async with embedded_coordinator(tmp_path, ledger_url=postgres_database, stop_grace_s=0.1) as new:
+        for saga in sagas:
+            await new.client.start(saga, Payment(), saga_id=saga.name)
+        await new.client.start(waiting("control", 4), Payment(), saga_id="control")
+    async with SagaClient(old.address) as client:
+        for saga in sagas:
+            with pytest.raises(CoordinatorError, match="use a newer coordinator"):
+                await client.start(saga, Payment())
+            with pytest.raises(CoordinatorError, match="can't be compiled"):
+                await client.start(saga.name, Payment())
+    await sweep(old)
+    assert ask(postgres_database, "SELECT count(*) FROM saga WHERE state = 'RUNNING'") == [(3,)]
+    async with embedded_coordinator(tmp_path, ledger_url=postgres_database) as new:
+        for saga in sagas:
+            await new.client.handle(saga, saga.name).result(BOUND)
+            assert not (await new.client.get(saga.name)).dead_letters

@@ -16,6 +16,15 @@ def test_guide_and_a_rejection_after_a_kill(terminal):
     for line in ("failed best-effort steps: invite", r"room\.1 +action +SUCCEEDED", "band +action +SKIPPED", "is full"):
         assert re.search(line, shown), shown
     assert "waits for a party.Decision signal; after 2 days" in terminal.run("amends check party.py")
+    shown = terminal.run("amends saga get o1")
+    for line in (
+        r"cool_off +action +SUCCEEDED +\(a sleep of 1",
+        "chosen +action +SUCCEEDED",
+        "fallback +action +SKIPPED",
+    ):
+        assert re.search(line, shown), shown
+    terminal.run("amends export offer.py --out exported")
+    assert "sleeps for 1 s" in terminal.run("amends check offer.py")
 
     terminal.run("""amends saga start party --id p2 --input '{"rooms": ["hall", "bar"]}'""")
     jobs["amends dev --keep &"].wait_for("p2  approval")

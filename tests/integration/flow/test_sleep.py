@@ -1,14 +1,22 @@
 """Sleeps on a coordinator with virtual time (S12, L1)."""
 
 import asyncio
+import io
+import re
+from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
+from google.protobuf.struct_pb2 import Value
 
-from amends import Committed, InvalidRequestError, Saga
+from amends import Committed, DefinitionError, InvalidRequestError, Saga
+from amends._timeline import timeline
+from amends.cli.render.rows import saga_line
+from amends.cli.render.show import console, saga_tree
+from amends.testing import FaultMatrix
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from tests.integration.flow.workshop import Decision, Job, Order, log, progress, rehearsed, states, work
+from tests.integration.flow.workshop import Decision, Job, Log, Order, log, progress, rehearsed, states, work, workshop
 
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
 
@@ -133,3 +141,64 @@ async def test_sleep_runs_under_a_hold_and_the_next_call_waits(rehearsal):
     await operator.ReleaseHold(ReleaseHoldRequest(scope=Hold.SCOPE_EVERYTHING, reason="done"))
     async with asyncio.timeout(10):
         await handle.result()
+
+
+@rehearsed
+async def test_client_driven_saga_says_why_it_cannot_sleep(rehearsal):
+    async with rehearsal.client.open("s", name="s") as saga:
+        with pytest.raises(DefinitionError, match=r"declare the saga with amends\.Saga"):
+            saga.sleep("nap", MINUTE)
+        assert not hasattr(saga, "nap")
+
+
+@rehearsed
+async def test_cli_shows_a_sleep(rehearsal):
+    def shown(saga):
+        output = console(text := io.StringIO())
+        output.print(saga_tree(saga), saga_line(saga, output))
+        return text.getvalue()
+
+    handle = await rehearsal.client.start(cooling, Order())
+    await asyncio.sleep(30)
+    sleeping = await handle.get()
+    assert re.search(r"cool_off +action +SLEEPING +\(a sleep of 1.*\n.*sleeps until", shown(sleeping))
+    assert "sleeps until" in shown(sleeping).splitlines()[-1]
+    assert timeline(sleeping, 0).lanes[-1].note.startswith("sleeps until")
+    await handle.wait()
+    lane = timeline(await handle.get(), 0).lanes[1]
+    assert (lane.note, lane.mark, lane.duration_us >= 60e6) == ("slept", None, True)
+
+
+class Workshop:
+    """Checks that a saga leaves all of its work or none."""
+
+    def participants(self):
+        return {"workshop": [workshop]}
+
+    async def check(self, end):
+        assert isinstance(end, Committed) or set(log.done) <= set(log.undone)
+
+
+@asynccontextmanager
+async def empty_workshop():
+    vars(log).update(vars(Log()))
+    yield Workshop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signals", [{}, {"reply": Value(bool_value=False)}])
+def test_fault_matrix_interrupts_sleeps_and_takes_both_branches(signals):
+    saga = Saga("s", input=Order, timeout=5 * MINUTE)
+    saga.step("hold", work(Job("hold")))
+    saga.sleep("before", 10 * SECOND)
+    reply = saga.wait_for_first("reply", Value, timeout=MINUTE, on_timeout="continue")
+    saga.step("remind", work(Job("remind")), when=reply.timed_out)
+    saga.pivot("confirm", progress(Job("1")))
+    saga.sleep("after", 10 * SECOND)
+    matrix = FaultMatrix(saga, input=Order(), world=empty_workshop, signals=signals)
+    cases = [case for case in matrix.cases() if case.call in ("", "sleep", "signal") or "timeout" in case.fault]
+    assert sum(case.call == "sleep" for case in cases) == 4
+    for case in cases:
+        result = matrix.run(case)
+        assert result.consistent, result.told()
+        assert result.met or case.step == "remind", case
