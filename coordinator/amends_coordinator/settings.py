@@ -24,7 +24,9 @@ MISSPELLING_CUTOFF = 0.85
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 
 _SECRET_FIELDS = frozenset({"ledger_url", "otlp_endpoint", "jwks"})  # may contain a password, so errors omit them
-_CLIENT_VARIABLES = frozenset(f"{PREFIX}{name}_FILE" for name in ("CA", "CERT", "KEY", "TOKEN"))
+_CLIENT_VARIABLES = frozenset(
+    f"{PREFIX}{name}" for name in ("CA_FILE", "CERT_FILE", "KEY_FILE", "SOCKET_DIR", "TOKEN_FILE")
+)
 _REQUIRES = {
     "tls_cert_file": ("tls_key_file",),
     "tls_key_file": ("tls_cert_file",),

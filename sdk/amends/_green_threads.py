@@ -7,18 +7,18 @@ import sys
 from amends.errors import UnsupportedRuntimeError
 
 _PATCHERS = (
-    ("gevent.monkey", "is_module_patched", "threading"),
-    ("eventlet.patcher", "is_monkey_patched", "thread"),
+    ("gevent.monkey", "is_module_patched", ("threading", "selectors")),
+    ("eventlet.patcher", "is_monkey_patched", ("thread", "select")),
 )
 
 
 def refuse_green_threads() -> None:
-    """Raise `UnsupportedRuntimeError` if threads are greenlets. gRPC's poller would block all of them for ever."""
-    for module, function, patched in _PATCHERS:
+    """Raise `UnsupportedRuntimeError` if threads or selectors are green, because the event loop would then hang."""
+    for module, function, names in _PATCHERS:
         is_patched = getattr(sys.modules.get(module), function, None)
-        if is_patched is not None and is_patched(patched):
+        if is_patched is not None and (patched := next(filter(is_patched, names), None)):
             library = module.partition(".")[0]
             raise UnsupportedRuntimeError(
-                f"{library} has monkey-patched threading, and amends needs real threads for grpc.aio. Use a threaded "
-                f"server, such as `gunicorn --worker-class gthread`, or run this process without {library}"
+                f"{library} has monkey-patched {patched}, but grpc.aio needs real threads and selectors. Use a "
+                f"threaded server, such as `gunicorn --worker-class gthread`, or run this process without {library}"
             )

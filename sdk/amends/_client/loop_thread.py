@@ -29,6 +29,8 @@ RELEASE_ATTEMPTS, RELEASE_DELAY_S = 10, 0.005
 PAUSE_TIMEOUT_S = 10.0
 CHANNELS: WeakSet[FailoverChannel] = WeakSet()
 """The channels to disconnect before a fork. Use this set only on the loop."""
+EMBEDDED_NODES: set[object] = set()
+"""While one runs, gRPC cannot be released, so a fork does not wait for that."""
 
 
 class Runner:
@@ -145,7 +147,7 @@ class _Process:
 
     def _before_fork(self) -> None:
         self._lock.acquire()
-        if self._has_loop():
+        if self._has_loop() and not EMBEDDED_NODES:
             self._loops[-1].pause()
         self._polling_at_fork = _grpc_is_polling()
 

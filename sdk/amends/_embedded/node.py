@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from amends._client.loop_thread import EMBEDDED_NODES
 from amends._embedded.participant import LocalServer
 from amends._embedded.sockets import NodeSockets, address_of, log
 from amends.errors import EmbeddedError
@@ -39,7 +40,6 @@ _SQLITE_ADVICE = (
     "A SQLite ledger serves one embedded coordinator. Use one worker, or a postgresql:// URL for several. Other "
     "programs can connect with SagaClient(amends.embedded_address(url))"
 )
-_RUNNING: set[Node] = set()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +73,7 @@ class Node:
     """One embedded coordinator with its participant. Create it anywhere, then use it on one event loop."""
 
     def __init__(self, options: Options) -> None:
-        if any(node.inherited for node in _RUNNING):
+        if any(node.inherited for node in _running()):
             raise forked_error()
         self._settings, self._identity = identify(options.url, options.settings)
         self._sockets, self._pid = NodeSockets(self._identity), os.getpid()
@@ -117,9 +117,9 @@ class Node:
         relay: Callable[[], AbstractAsyncContextManager[object]] | None,
     ) -> None:
         """Return once the API is served. `client` and `relay` are open for as long as the node runs."""
-        if self._identity.startswith("/") and any(node._identity == self._identity for node in _RUNNING):  # noqa: SLF001 - same class
+        if self._identity.startswith("/") and any(node._identity == self._identity for node in _running()):  # noqa: SLF001 - same class
             raise EmbeddedError(f"this process already embeds {self._identity}: share that client, or close it first")
-        _RUNNING.add(self)
+        EMBEDDED_NODES.add(self)
         # In a new context, or every step would inherit the caller's span and request state.
         self._task = asyncio.create_task(self._run(client, relay), name="amends-node", context=contextvars.Context())
         try:
@@ -145,7 +145,7 @@ class Node:
         from amends_coordinator import bootstrap
 
         async with AsyncExitStack() as stack:
-            stack.callback(_RUNNING.discard, self)
+            stack.callback(EMBEDDED_NODES.discard, self)
             stack.enter_context(bootstrap.standard_logging())
             stack.callback(self._sockets.remove)
             self._sockets.remove_stale()
@@ -211,6 +211,10 @@ class Node:
             address=self._server.socket_address,
             capacity=0,
         )
+
+
+def _running() -> list[Node]:
+    return [node for node in EMBEDDED_NODES.copy() if isinstance(node, Node)]
 
 
 def _require_extra() -> None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from amends._threads import ThreadPool
 from amends.barrier.databases import commit_replicated
 from amends.outbox.statements import SessionRelayStore
 from amends.outbox.tables import OUTBOX
@@ -31,7 +31,7 @@ class Database:
         session = sessions()  # never used, so it opens no connection
         check_database(session.sync_session if isinstance(session, AsyncSession) else session)
         self._sessions = sessions
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="amends-outbox")
+        self._thread = ThreadPool(1, thread_name_prefix="amends-outbox")
 
     @property
     def threaded(self) -> bool:

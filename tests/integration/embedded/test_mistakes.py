@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -126,3 +128,22 @@ def test_address_depends_on_the_ledger_and_not_on_its_spelling():
     assert amends.embedded_address("postgres+psycopg://shop:secret@db/shop?sslmode=require") == address
     assert amends.embedded_address("postgresql://shop@db/other") != address
     assert amends.embedded_address("postgresql://shop@db/shop", settings={"ledger_schema": "other"}) != address
+
+
+def test_eventlet_is_refused_at_once(monkeypatch):
+    """eventlet is not a test dependency, so a stand-in answers as its patcher does."""
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched={"thread"}.__contains__))
+    with pytest.raises(amends.UnsupportedRuntimeError, match="without eventlet"):
+        amends.SyncSagaClient("localhost:1").get("x")
+
+
+def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
+    monkeypatch.setenv("OTEL_METRICS_EXPORTER", "prometheus,console")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://localhost:1")
+    assert not node.identify(url, {})[0].telemetry().enabled
+    config = node.identify(url, {"otlp_endpoint": "http://localhost:2"})[0].telemetry()
+    assert (config.otlp_metrics.endpoint, config.prometheus_port, config.console_metrics) == (
+        "http://localhost:2",
+        0,
+        False,
+    )

@@ -34,7 +34,7 @@ PROGRAM = "python -m tests.integration.embedded.programs"
 GUNICORN = "gunicorn tests.integration.embedded.wsgi --bind 127.0.0.1:7300 --workers 2"
 GREEN = """
 from gevent import monkey
-monkey.patch_all()
+monkey.patch_all(%s)
 import amends
 for use in (lambda: amends.SyncSagaClient("localhost:7070").get("x"), lambda: amends.embedded_sync("sqlite:///a.db")):
     try:
@@ -131,9 +131,10 @@ def test_gunicorn_options_that_cannot_work(terminal, option, status, advice):
     assert advice in terminal.run(f"{GUNICORN} --workers 1 {option}", status)
 
 
-def test_gevent_is_refused_at_once(terminal):
-    terminal.write("green.py", GREEN)
-    assert terminal.run("python green.py").count("gevent has monkey-patched threading") == 2
+@pytest.mark.parametrize(("options", "patched"), [("", "threading"), ("thread=False", "selectors")])
+def test_gevent_is_refused_at_once(terminal, options, patched):
+    terminal.write("green.py", GREEN % options)
+    assert terminal.run("python green.py").count(f"gevent has monkey-patched {patched}") == 2
 
 
 def test_missing_extra(terminal):
