@@ -31,6 +31,7 @@ OWNERS = (
     amends.FunctionStep,
     amends.Rejected,
     amends.TryLater,
+    amends.WiringFault,
 )
 VALUES = (amends.Retry, amends.Codes, amends.Guarantee, amends.OnUnknown, amends.CompensationFailurePolicy)
 OPERATOR = operator_service_pb2.DESCRIPTOR.services_by_name["OperatorService"]

@@ -5,7 +5,7 @@ import pytest
 from amends_coordinator.core import decide, guards, restore
 from amends_coordinator.engine.execution import requests
 from tests.generated.simulation import simulate
-from tests.support.generated.scenario import CallFault, Command, Incident, Run, Saga, Scenario, Step
+from tests.support.generated.scenario import NEVER, CallFault, Command, Incident, Run, Saga, Scenario, Step
 
 SCENARIOS = {
     "refund of a declined debit": (
@@ -55,6 +55,17 @@ RULES = {
         "effect-left",
         Saga("s", (Step("a", guard="rolling", participant="right", retry="one_attempt", faults=RESET),), copies=8),
         Incident("rollout", duration_s=60),
+    ),
+    "try_later_is_charged": (
+        guards,
+        "letter-missing",
+        Saga(
+            "s",
+            (
+                Step("a", undo_behavior="try_later", undo_attempts=NEVER, undo_retry="short"),
+                Step("b", behavior="reject"),
+            ),
+        ),
     ),
     "awaits_client": (
         guards,

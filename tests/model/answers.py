@@ -13,6 +13,7 @@ NOT_FOUND = Answer(outcome=Outcome.REJECTED, status_code="NOT_FOUND", message="n
 NOT_FOUND_SEALED = Answer(outcome=Outcome.REJECTED_SEALED, status_code="NOT_FOUND", message="and never will be")
 UNKNOWN = Answer(outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED", message="no answer in time")
 NOT_SENT = Answer(outcome=Outcome.NOT_SENT, message="no connection")
+TRY_LATER = Answer(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", message="not now")
 NOT_FOUND_NOT_RUN = Answer(outcome=Outcome.NOT_SENT, status_code="NOT_FOUND", message="did not even look")
 MISWIRED = Answer(outcome=Outcome.WIRING_FAULT, status_code="UNIMPLEMENTED", message="no such method")
 

@@ -75,8 +75,12 @@ def _only_if_declared_none(step, intent, _):
     return intent.unsettled and step.guarantee is NONE
 
 
-def _charge_pauses(intent, retry, answer, at):
-    return budget.charge(intent, retry, answer, structs.replace(at, interrupted=False))
+def _even_in_an_outage(state, answer):
+    return answer.outcome is Outcome.NOT_SENT and state is not SagaState.RUNNING
+
+
+def _charge_pauses(intent, retry, answer, at, *state):
+    return budget.charge(intent, retry, answer, structs.replace(at, interrupted=False), *state)
 
 
 def _doubt_if_running(saga, doubt=restore.with_doubt):
@@ -130,6 +134,8 @@ WITHOUT = (
     Without("no_forward_call_in_flight", _always, Scenario(shape="(C|C)"), "S5"),
     Without("parked_blocks_older", _never, replace(CALM, policy=FailurePolicy.HALT), "S5"),
     Without("stalled_is_skipped", _never, replace(CALM, outages=True), "L1"),
+    Without("try_later_is_charged", _never, replace(CALM, shape="C", try_later=True), "L1"),
+    Without("try_later_is_charged", _even_in_an_outage, ALONE, "L1"),
     Without("found_nothing_to_undo", _not_found, replace(CALM, guarantee=KEY), "S4"),
     Without("rests_on_assumption", _never, ALONE, "S4"),
     Without("may_double", _never, Scenario(shape="C", guarantee=NONE), "S3"),

@@ -62,10 +62,12 @@ ON_VIRTUAL_TIME = (
     "tests/integration/client_driven/test_idle_sagas.py",
     "tests/integration/client_driven/test_stream.py",
     "tests/integration/flow/",
+    "tests/integration/http_steps/test_sagas.py",
     "tests/unit/engine/test_memory_budget.py",
     "tests/unit/engine/test_outages.py",
     "tests/unit/engine/test_responses.py",
     "tests/unit/engine/test_sleepers.py",
+    "tests/unit/engine/test_try_later.py",
 )
 """These tests run on virtual time, where sleeping is instant."""
 

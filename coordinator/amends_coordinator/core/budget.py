@@ -1,7 +1,8 @@
 """Retry backoff and budgets.
 
 A budget limits time, refusals and optionally attempts. Each attempt is charged its duration plus the backoff after it.
-Unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12).
+Unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12). The
+exception is a participant that keeps asking to try later after a rollback has begun: see `guards.try_later_is_charged`.
 
 Unsent time is counted apart. It never parks a call or rolls a saga back, but it limits how long a call can keep other
 work waiting: see `stalled`. A wait for a slot counts only from the participant's last reply to any saga.
@@ -13,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from amends_coordinator.core.guards import REFUSALS
-from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core import guards
+from amends_coordinator.core.model.states import RUNNING, Outcome, SagaState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
@@ -48,7 +49,7 @@ def backoff_us(retry: RetryPlan, attempt: int, fraction: float) -> int:
     return half + int((delay - half) * fraction)
 
 
-def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -> Charge:
+def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext, state: SagaState = RUNNING) -> Charge:
     """Charge an attempt that did not settle its call."""
     delay = backoff_us(retry, max(intent.attempt, 1), at.fraction)
     if answer.retry_delay_us is not None:
@@ -56,6 +57,10 @@ def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -
     cost_us = 0 if at.interrupted else max(0, at.now - intent.attempt_start_time) + delay
     queued_us = at.queued_us if at.silent_us is None else min(at.queued_us, at.silent_us)
     unsent_us = intent.unsent_us + (0 if at.interrupted else queued_us)
+    if guards.try_later_is_charged(state, answer):
+        spent_us = intent.spent_us + cost_us
+        spent = spent_us >= retry.total_timeout_us and not at.interrupted
+        return Charge(intent.refusals, spent_us, unsent_us, delay, spent=spent, attempts=intent.spent_attempts)
     if answer.outcome is Outcome.NOT_SENT:
         unsent_us += cost_us
         if at.slot_denied and at.silent_us is not None:
@@ -65,7 +70,7 @@ def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -
         return Charge(intent.refusals, intent.spent_us, unsent_us, delay, spent=False, attempts=intent.spent_attempts)
     if answer.status_code not in NO_ANSWER_CODES:
         unsent_us = 0  # the outage is over
-    refusals = intent.refusals + (answer.outcome in REFUSALS)
+    refusals = intent.refusals + (answer.outcome in guards.REFUSALS)
     spent_us = intent.spent_us + cost_us
     spent = (spent_us >= retry.total_timeout_us and not at.interrupted) or refusals >= retry.maximum_refusals
     attempts = intent.spent_attempts + (retry.maximum_attempts > 0 and not at.interrupted)

@@ -220,6 +220,14 @@ def stalled_is_skipped(policy: FailurePolicy) -> bool:
     return policy is FailurePolicy.CONTINUE
 
 
+def try_later_is_charged(state: SagaState, answer: Answer) -> bool:
+    """Whether a participant's request to try later uses the time of the call's budget.
+
+    The saga's timeout ends or reports such a wait only while the saga runs. An unreachable participant sends no status.
+    """
+    return answer.outcome is Outcome.NOT_SENT and bool(answer.status_code) and state is not RUNNING
+
+
 def found_nothing_to_undo(step: StepPlan, action: Intent, answer: Answer) -> bool:
     """Whether a compensation found nothing to undo. This is accepted only if the action's outcome is unknown.
 

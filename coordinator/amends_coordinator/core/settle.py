@@ -74,7 +74,7 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) 
     if guards.may_be_rejected(draft.plan, step) and guards.is_proof(intent, answer.outcome):
         draft.move(intent, IntentMove.REJECT, unsettled=False)
         return failure_of(draft, intent, answer)
-    charged = charge(intent, step.action.retry, answer, draft.at)
+    charged = charge(intent, step.action.retry, answer, draft.at, draft.saga.state)
     intent = _apply_charge(draft, intent, answer, charged)
     if draft.saga.state in guards.ROLLING_BACK and not intent.unsettled:
         draft.move(intent, IntentMove.DROP)
@@ -169,7 +169,7 @@ def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) 
         if answer.outcome is Outcome.REJECTED_SEALED and not guards.seal_counts(lookup, action):
             answer = replace(answer, outcome=Outcome.REJECTED)
         return _settle_not_found(draft, step, lookup, action, answer)
-    charged = charge(lookup, step.call(Direction.LOOKUP).retry, answer, draft.at)
+    charged = charge(lookup, step.call(Direction.LOOKUP).retry, answer, draft.at, draft.saga.state)
     lookup = _apply_charge(draft, lookup, answer, charged)
     if not (charged.spent or (step.best_effort and stalled(lookup, step.action.retry))):
         schedule_retry(draft, lookup, charged.delay_us)
@@ -200,7 +200,7 @@ def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: An
         draft.move(intent, IntentMove.FOUND_NOTHING)
         return
     call = step.call(Direction.COMPENSATION)
-    charged = charge(intent, call.retry, answer, draft.at)
+    charged = charge(intent, call.retry, answer, draft.at, draft.saga.state)
     intent = _apply_charge(draft, intent, answer, charged)
     if charged.spent or guards.key_expired(call, intent, draft.at.now) or is_beyond_barrier(step, action, answer):
         draft.park(intent, reason_to_park(answer))

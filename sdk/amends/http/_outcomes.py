@@ -16,7 +16,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import grpc
 import httpx
@@ -131,7 +131,7 @@ class Classifier:
     def _reason(self, response: httpx.Response) -> str | None:
         rejected = self._options.get("rejected")
         if isinstance(rejected, Mapping):
-            return next((reason for status, reason in rejected.items() if status == response.status_code), None)
+            return cast("Mapping[int, str]", rejected).get(response.status_code)
         answer = self._ask("rejected", rejected, response)
         if isinstance(answer, str) and _REASON.fullmatch(answer):  # any other text may be the body
             return answer

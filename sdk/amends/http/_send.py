@@ -30,6 +30,8 @@ REPLY_SHARE, MAX_REPLY_S = 0.1, 0.5
 CONNECT_SHARE = 0.9
 """A connection attempt times out before the exchange does, so that the request counts as not sent."""
 
+KEY_AGE, ACTION_KEY_AGE = "amends-key-age-ms", "amends-action-key-age-ms"
+
 _propagator = TraceContextTextMapPropagator()
 _lock = threading.Lock()
 _writes_of_effects: WeakKeyDictionary[SagaEffect[Any], Writes] = WeakKeyDictionary()
@@ -246,9 +248,12 @@ def _capped(timeout: httpx.Timeout, limit_s: float | None) -> httpx.Timeout:
 
 
 def _key_age(step: StepContext, *, of_action: bool) -> timedelta | None:
-    if step.step_time is None or (step.attempt == 1 and not of_action):
+    if step.attempt == 1 and not of_action:
         return None
-    return datetime.now(UTC) - step.step_time
+    if age_ms := step.header(ACTION_KEY_AGE if of_action else KEY_AGE):
+        return timedelta(milliseconds=int(age_ms))
+    # An older coordinator sends no age. No key of a step is older than its action.
+    return None if step.step_time is None else datetime.now(UTC) - step.step_time
 
 
 def _current_trace() -> dict[str, str]:

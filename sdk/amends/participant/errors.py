@@ -101,7 +101,8 @@ def with_code(refusal: Rejected, code: grpc.StatusCode) -> Rejected:
 class TryLater(NotDone):
     """Ask for a retry: the handler did nothing, and the attempt counts as not sent.
 
-    Raise it only before any side effect. The coordinator takes it as proof that the call did not start.
+    Raise it only before any side effect. The coordinator takes it as proof that the call did not start. A compensation
+    that raises it for its whole retry budget gets a dead letter.
 
     Args:
         message: Text shown with the saga, truncated as for `Rejected`.

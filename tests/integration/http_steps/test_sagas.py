@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from datetime import timedelta
 
 import grpc
 import httpx
@@ -91,7 +92,8 @@ def test_outcome_agrees_with_the_api(api, script, then_fail, outcome, live):
     assert (rehearse(*book_at(api), then_fail=then_fail)[0], len(api.bookings)) == (outcome, live)
 
 
-@pytest.mark.parametrize(("status", "reason"), [(404, "BUDGET_SPENT"), (403, "NO_HANDLER")])
+@pytest.mark.parametrize(("status", "reason"), [(404, "BUDGET_SPENT"), (429, "BUDGET_SPENT"), (403, "NO_HANDLER")])
+@pytest.mark.slow
 def test_cancellation_that_never_arrives_needs_an_operator(api, status, reason):
     api.script += [forward, *[reply(status)] * ALWAYS]
     outcome, saga = rehearse(*book_at(api), then_fail=True)
@@ -164,6 +166,7 @@ def test_refusal_beside_another_write_is_compensated(order):
     assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == ("OUTCOME_UNKNOWN", "/undo")
 
 
+@pytest.mark.slow
 def test_compensation_that_forgets_await_has_not_undone():
     client = mocked({}, [])
 
@@ -173,6 +176,23 @@ def test_compensation_that_forgets_await_has_not_undone():
     outcome, saga = rehearse(nothing, cancel, then_fail=True)
     assert outcome == "CompensationFailed"
     assert "without awaiting POST" in saga.dead_letters[0].last_error
+
+
+@pytest.mark.slow
+def test_key_lifetime_runs_on_the_ledgers_clock():
+    """The action's key expires during its retries. The compensation's own key is younger."""
+    client, lifetime = mocked({"/do": 500, "/undo": 500}, seen := []), timedelta(seconds=20)
+    times_s = {"/do": [], "/undo": []}
+
+    async def post(path):
+        with suppress(HttpOutcomeUnknownError):
+            count = len(seen)
+            await send(client, "POST", path, key_lifetime=lifetime)
+        times_s[path] += [asyncio.get_running_loop().time()] * (len(seen) - count)
+        raise RuntimeError
+
+    assert rehearse(lambda: post("/do"), lambda _: post("/undo"))[0] == "CompensationFailed"
+    assert [5 < each[-1] - each[0] < 20 for each in times_s.values()] == [True, True]
 
 
 def test_wiring_fault_takes_only_wiring_codes():

@@ -26,6 +26,7 @@ from tests.model.answers import (
     OK_AND_ABORT,
     REFUSED,
     REFUSED_SEALED,
+    TRY_LATER,
     UNKNOWN,
 )
 
@@ -182,6 +183,8 @@ class Participant:
         yield UNKNOWN, self._copied(truth, direction)
         if self.scenario.outages:
             yield NOT_SENT, truth
+        if self.scenario.try_later:
+            yield TRY_LATER, truth
         if self.scenario.wiring:
             yield MISWIRED, truth
 

@@ -368,6 +368,22 @@ def pauses_cost_nothing(move: Move) -> Iterator[str]:
         yield f"a pause ended the retries of {after.key}"
 
 
+def unstarted_calls_are_bounded(move: Move) -> Iterator[str]:
+    """A request to try later uses the budget once the saga's timeout no longer applies. An outage never does."""
+    cause = move.cause
+    if not (isinstance(cause, AttemptEnded) and cause.answer.outcome is Outcome.NOT_SENT) or cause.at.interrupted:
+        return
+    before, after = (saga.intent(cause.step, cause.direction) for saga in (move.before, move.saga))
+    if not (before.in_flight and before.attempt == cause.attempt):
+        return
+    budget_us = move.saga.plan.by_name[cause.step].call(cause.direction).retry.total_timeout_us
+    if not cause.answer.status_code or move.before.state is SagaState.RUNNING:
+        if after.spent_us > before.spent_us:
+            yield f"{after.key} did not start, but used its budget"
+    elif after.state is IntentState.PENDING and not before.spent_us < after.spent_us < budget_us:
+        yield f"{after.key} can be told to try later for ever"
+
+
 def _runs_once(move: Move, intent: Intent) -> bool:
     """Whether a call may have run and cannot be retried, because of `at_most_once` or an expired key."""
     step = move.saga.plan.by_name[intent.step]
@@ -530,6 +546,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S11", effects_match_changes),
     ("L1", in_flight_matches_calls),
     ("L1", ended_sagas_are_not_due),
+    ("L1", unstarted_calls_are_bounded),
     ("S12", own_faults_roll_nothing_back),
     ("S12", pauses_cost_nothing),
     ("S12", lost_calls_are_known),

@@ -129,9 +129,13 @@ def _arbitrary() -> list[Scenario]:
 
 
 def _environment() -> list[Scenario]:
-    """Clock faults, and static participants that neither declare nor keep a guarantee."""
+    """Clock faults, requests to try later, and static participants that neither declare nor keep a guarantee."""
     clock = replace(PLAIN, clock_faults=True, rounds=2)
+    busy = replace(PLAIN, try_later=True, crashes=False, timeouts=False)
     return [
+        replace(busy, shape="C", outages=True, operator=True),
+        replace(busy, shape="C", lookup=False, rounds=2, follow_up=True),
+        *(replace(busy, shape="C*-C-O", lookup=False, aborts=False, policy=each) for each in FailurePolicy),
         *(replace(clock, shape=shape) for shape in (*KINDS_ALONE, "L", "W")),
         replace(
             clock, shape="C", guarantee=Guarantee.KEY, rounds=1, settle=True, window=True, aborts=False, timeouts=False
@@ -248,7 +252,7 @@ def _is_in_the_slice(scenario: Scenario) -> bool:
         return scenario.shape in KINDS_ALONE and not scenario.lookup
     if scenario.restores:
         return scenario.shape in ("P", "W")
-    if scenario.arbitrary or scenario.undeclared or scenario.clock_faults:
+    if scenario.arbitrary or scenario.undeclared or scenario.clock_faults or scenario.try_later:
         return True
     if scenario.shape in KINDS_ALONE:
         return scenario.guarantee is Guarantee.BARRIER or (scenario.elsewhere and scenario.guarantee is Guarantee.KEY)

@@ -70,6 +70,7 @@ class Scenario:
         driver_fails: The coordinator fails on the saga repeatedly.
         operator, resolves, terminate: An operator retries dead letters, also resolves them, or terminates the saga.
         outages, wiring, soft_aborts: Calls cannot be sent, methods are missing, or a response requests an abort.
+        try_later: Participants answer that a call did not start.
         copies: Answered calls arrive a second time.
         bindings: Building a request may fail.
         elsewhere: Lookups go to another participant, which has a barrier and never saw the action.
@@ -108,6 +109,7 @@ class Scenario:
     terminate: bool = False
     outages: bool = True
     wiring: bool = False
+    try_later: bool = False
     soft_aborts: bool = False
     copies: bool = False
     bindings: bool = False

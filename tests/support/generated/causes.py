@@ -131,7 +131,7 @@ class Causes:
         if step.is_timer:
             return False
         is_refused = step.undo_behavior == "reject" or self._meets_old_instance(step)  # its action may have no row
-        return self.can_fail(step) or self.can_be_unknown(step) or is_refused
+        return self.can_fail(step) or self.can_be_unknown(step) or is_refused or step.defers_undo
 
     @property
     def stops_client(self):

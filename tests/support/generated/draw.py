@@ -379,14 +379,15 @@ class Dice(random.Random):
             declares_guarantee=self.chance(0.2),
             window_s=self.maybe(0.1 * (step.form == "undo_only"), (2, 20), None),
         )
-        return replace(
+        step = replace(
             step,
-            undo_attempts=self.choice((1, 3, NEVER if step.undo_behavior == "reject" else 3))
+            undo_attempts=self.choice((1, 3, 3 if step.undo_behavior == "fail" else NEVER))
             if step.undo_behavior
             else 1,
             undo_timeout_s=self.maybe(0.2, (1, 3), None),
             undo_retry=self.maybe(0.8 if step.undo_behavior else 0.3, BUDGETS),
         )
+        return replace(step, undo_retry="short") if step.defers_undo else step  # the default budget outlasts a run
 
     def _with_options(self, step):
         form = step.form

@@ -15,6 +15,7 @@ from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, 
 
 READ_FORMS = ("read_only", "wait_for", "poll", "sleep")
 UNDOABLE_FORMS = ("step", "effect", "undo_only")
+MOST_ATTEMPTS_IN_A_SHORT_BUDGET = 30
 
 
 class Violation(NamedTuple):
@@ -61,7 +62,7 @@ class Oracle:
             for name in step.names:
                 found += self._check_effects(step, name)
                 found += [*self._check_timing(step, name), *self._check_order(step, name)]
-                found += self._check_attempts(step, name)
+                found += [*self._check_attempts(step, name), *self._check_deferred_undo(step, name)]
             found += [*self._check_flow(step), *self._check_timer(step)]
         found += [*self._check_restore(), *self._check_retention()]
         return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_rerun()]
@@ -220,6 +221,13 @@ class Oracle:
                 effective = attempts[-1]
         if effective is not None and max(attempts) > effective:
             yield "repeated", f"step {name} took effect in attempt {effective}, but got attempt {max(attempts)}"
+
+    def _check_deferred_undo(self, step, name):
+        """L1: a compensation that is told to try later for ever reaches an operator after its short budget."""
+        count = sum(row.detail.startswith("compensation ") for row in self._of(name, "seen"))
+        is_reported = any((each.step, each.direction) == (name, "compensation") for each in self._summary.letters)
+        if step.defers_undo and count > MOST_ATTEMPTS_IN_A_SHORT_BUDGET and not (is_reported or self._summary.purged):
+            yield "letter-missing", f"the compensation of {name} was told to try later {count} times"
 
     def _dependencies(self, step):
         steps = self._saga.steps

@@ -15,7 +15,7 @@ import grpc
 from sqlalchemy import StaticPool, create_engine, event
 from sqlalchemy.orm import sessionmaker
 
-from amends import Guarantee, Rejected, Service, TryLater, barrier, current_step
+from amends import Guarantee, Rejected, Service, TryLater, WiringFault, barrier, current_step
 from tests.support.generated.evidence import Row, live_tickets
 from tests.support.generated.scenario import EXACT_GUARDS, UNGUARDED
 
@@ -178,6 +178,8 @@ class Handlers:
         call, script = self._arrive(undo.script, undo.action_key, undo.item), undo.script
         behavior = script.undo_behavior if call.attempt <= script.undo_attempts else ""
         with self._guarded() as (connection, effect):
+            if behavior == "reject" and call.attempt % 2 == 0:  # either counts as a refusal
+                raise WiringFault("as scripted", code=grpc.StatusCode.PERMISSION_DENIED)
             _refuse(behavior)
             admitted = connection is not None and call.action_target == "same"
             trusted = has_response or admitted or (effect is not None and effect.action is barrier.EffectState.DONE)

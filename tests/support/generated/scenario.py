@@ -129,6 +129,11 @@ class Step:
         return self.form == "sleep" or self.continues
 
     @property
+    def defers_undo(self):
+        """Whether the compensation is told to try later for ever."""
+        return self.undo_behavior == "try_later" and self.undo_attempts == NEVER
+
+    @property
     def names(self):
         """The names under which the participant sees the step."""
         return (self.name,) if self.items is None else tuple(f"{self.name}.{n}" for n in range(self.items))

@@ -14,7 +14,7 @@ from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant, NodeId, StepName
 from amends_coordinator.core.model.plan import RetryPlan
 from amends_coordinator.core.model.saga import Attempt, Intent
-from amends_coordinator.core.model.states import Direction, Outcome
+from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from tests.support.core.sagas import SECOND, at, retry
 
 MILLISECOND = 1_000
@@ -131,3 +131,12 @@ def test_interrupted_attempt_costs_no_time():
     for answer, refusals in ((UNKNOWN, 0), (NOT_SENT, 0), (REFUSED, 1)):
         charged = charge(an_intent(), retry(), answer, replace(at(3600), interrupted=True))
         assert (charged.spent_us, charged.unsent_us, charged.refusals, charged.spent) == (0, 0, refusals, False)
+
+
+def test_try_later_after_a_long_outage_gets_a_whole_budget():
+    """L1: only the time in which the participant answers is charged."""
+    outage = charge(an_intent(), retry(), NOT_SENT, at(7_200), SagaState.COMPENSATING)
+    intent = replace(an_intent(started=7_200 * SECOND), unsent_us=outage.unsent_us, spent_us=outage.spent_us)
+    try_later = Answer(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE")
+    charged = charge(intent, retry(), try_later, at(7_200), SagaState.COMPENSATING)
+    assert (outage.spent, charged.spent, charged.spent_us) == (False, False, charged.delay_us)

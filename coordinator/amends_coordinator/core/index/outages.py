@@ -8,7 +8,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.budget import stalled, unanswered
 from amends_coordinator.core.index.timelines import Timelines
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState
+from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState, Outcome
 
 if TYPE_CHECKING:
     from amends_coordinator.core.index.source import SagaRows
@@ -61,7 +61,7 @@ class OutageIndex:
             self.by_targets = {**self.by_targets, group: moved}
 
     def _update_compensation(self, view: SagaRows, step: StepPlan, fan_out: tuple[Scope, ...], call: Intent) -> None:
-        """A call that cannot be sent speaks for its service. One that hangs speaks only for its method."""
+        """A call that cannot start speaks for its service. One that hangs speaks only for its method."""
         targets, entry = targets_of(step, view.intent(step.name, ACTION)), (call.created_time, call.key)
         for scope in (*fan_out, *targets):
             self.silent.discard(scope, entry)
@@ -70,7 +70,8 @@ class OutageIndex:
         if call.state is PENDING and is_stalled(view.plan, call):
             silent = (*fan_out, *targets[:1])
         elif call.state is IntentState.PARKED and unanswered(call) and _spent_its_budget(view, call):
-            silent = (*fan_out, *targets[1:])
+            did_not_start = bool(call.attempts) and call.attempts[-1].outcome is Outcome.NOT_SENT
+            silent = (*fan_out, *(targets[:1] if did_not_start else targets[1:]))
         else:
             return
         for scope in silent:

@@ -15,7 +15,7 @@ from amends_coordinator.core.decide import decide
 from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import Call
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, EventContext
-from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.ids import Instant, Metadata
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT, IndexedIntents, Intent, Saga, idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, Outcome, SagaState
 from amends_coordinator.core.outages import patience_us
@@ -205,12 +205,21 @@ def call_request(
         traceparent=traceparent,
         tracestate=saga.tracestate,
         baggage=saga.baggage,
-        metadata=saga.metadata + marks,
+        metadata=saga.metadata + marks + _key_ages(intent, action, now),
         parses=definition.parser(step, direction),
         saga_deadline_time=saga_deadline,
         barrier=barrier_terms(plan, intent, action, barrier_added=barrier_added),
         patience_us=patience_us(saga, intent),
     )
+
+
+def _key_ages(intent: Intent, action: Intent, now: Instant) -> Metadata:
+    """Tell a participant the age of each key that was used before. Its own clock may differ from the ledger's."""
+    if intent is action and intent.attempt == 1:
+        return ()
+    ages = [] if intent is action else [("amends-action-key-age-ms", action)]
+    ages += [("amends-key-age-ms", intent)] if intent.attempt > 1 else []
+    return tuple((name, str(max(0, now - each.created_time) // 1_000)) for name, each in ages)
 
 
 def postpone_attempts(decision: Decision, delay_us: int) -> Decision:
