@@ -17,7 +17,7 @@ from amends._barrier.rules import Query, RowState, Rule, is_recorded, lookup_of,
 from amends._metadata import fit_metadata
 from amends.participant import _wire as wire
 from amends.participant._guards import Answer
-from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext, is_rejection
+from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext, StoredAction, is_rejection
 from amends.participant.errors import Rejected, with_code
 
 if TYPE_CHECKING:
@@ -173,6 +173,21 @@ def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
     if row is None:
         check_not_purged(store, call)
     return Claim(rule_for(query, row.state if row is not None else RowState.NEVER), row)
+
+
+def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, bool]:
+    """Return the stored response of a compensation's action, and whether it has not happened and never will.
+
+    Like the compensation's claim, this waits for a running action and blocks a late one. Commit before using it.
+    """
+    row = store.claim_or_read(call.tombstone(RowState.NULL))
+    if row is None or row.state is RowState.NULL:
+        check_not_purged(store, call)
+    if row is not None:
+        store.touch(call.step.ledger, row.key)
+    if row is None or row.state in {RowState.NULL, RowState.REJECTED} or terms.was_declined(call.step, row):
+        return None, not terms.is_known_to_have_happened(call.step)
+    return None if row.response is None else StoredAction(row.method, row.response), False
 
 
 def check_not_purged(store: Store, call: GuardedCall) -> None:

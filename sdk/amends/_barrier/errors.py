@@ -14,7 +14,6 @@ READ_ONLY_TRANSACTION = "25006"
 CONFLICTS = frozenset({"55P03", "40001", "40P01"})  # lock timeout, serialization failure, deadlock
 PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, does not exist
 SQLITE_BUSY = 5
-SQLITE_LOCKED = 6  # the same in a shared cache, as of Django's in-memory test database
 
 
 class BarrierUseError(AmendsError):
@@ -30,7 +29,7 @@ def sqlstate_of(driver: BaseException | None) -> str | None:
     return getattr(driver, "sqlstate", None) or getattr(driver, "pgcode", None)
 
 
-def translate_driver_error(driver: BaseException | None, *, create_tables: str) -> Exception | None:
+def translate_driver_error(driver: BaseException | None, *, create_tables: str) -> BaseException | None:
     """Return what a driver's error means before the call has done any work. `create_tables` says how to do that."""
     sqlstate = sqlstate_of(driver)
     if sqlstate == UNDEFINED_TABLE or "no such table: amends_barrier" in str(driver):
@@ -46,7 +45,7 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
         return UndecidedError(
             "a copy of this call is running or has just finished, so this call did not run; retry later"
         )
-    if getattr(driver, "sqlite_errorcode", 0) & 0xFF in {SQLITE_BUSY, SQLITE_LOCKED}:
+    if getattr(driver, "sqlite_errorcode", 0) & 0xFF == SQLITE_BUSY:
         return UndecidedError("another writer holds the database, so this call did not run; retry later")
     return None
 

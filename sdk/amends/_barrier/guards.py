@@ -9,15 +9,17 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
 
 from google.protobuf.message import Message
 
-from amends._barrier.claims import GuardedCall
+from amends._barrier.claims import GuardedCall, read_action
 from amends._barrier.errors import BarrierUseError, UndecidedError
 from amends._barrier.store import AsyncStore, Store
 from amends.participant import _wire as wire
-from amends.participant._guards import Decided, Verdict
+from amends.participant._dispatch.concurrency import run_to_completion
+from amends.participant._guards import ActionReader, Decided, Verdict
 from amends.participant.context import current_step
 from amends.participant.errors import NotInStep, Rejected, TryLater
 
@@ -36,6 +38,7 @@ class GuardedWork(ABC):
     Attributes:
         verdict: the reply decided on entry, or None if the block runs.
         block_error: the exception that left the block, even if the handler caught it afterwards.
+        restarts: whether the handler must start again with the action's response. Nothing is committed then.
         hooks: functions that run in the transaction that stores the response.
     """
 
@@ -44,13 +47,18 @@ class GuardedWork(ABC):
         self.verdict: Verdict | None = None
         self.block_error: BaseException | None = None
         self.hooks: list[Callable[[Store], object]] = []
+        self.restarts = False
         self._entered = False
 
     def enter(self, store: Store) -> None:
         """Claim the key and set `verdict` if the block must not run."""
         with store.translate_errors():
-            self._limit_lock_wait(store)
+            limit_lock_wait(store, self.call)
             verdict, must_commit = self._claim(store)
+        state = self.call.step.state
+        self.restarts = verdict is None and state.restarts_with_action and state.stored_action is not None
+        if self.restarts:
+            return
         if must_commit:
             store.commit()
         # Only after the commit: the dispatcher sends a verdict even if an exception follows.
@@ -68,12 +76,6 @@ class GuardedWork(ABC):
     def record(self, store: Store, refusal: Rejected) -> Verdict:
         """Record a rejection if it is final, in a new store, and return the reply."""
 
-    def _limit_lock_wait(self, store: Store) -> None:
-        """Set a lock timeout for a thread, which cannot be cancelled."""
-        limit_s = _wait_limit_s(self.call)
-        if not store.cancellable and limit_s is not None and store.on_postgresql:
-            store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
-
     def _check_block_completed(self) -> None:
         if not self._entered:
             raise BarrierUseError(
@@ -90,17 +92,24 @@ class Block:
     """A guard that holds one `GuardedWork`."""
 
     work: GuardedWork
+    reader: ActionReader
 
     @property
     def verdict(self) -> Verdict | None:
         """See `Guard`."""
         return self.work.verdict
 
+    def _exit_handler(self) -> NoReturn:
+        if self.work.restarts:
+            self.work.call.step.state.guard = None
+        raise Decided
+
 
 class AsyncBlock(Block, Generic[AsyncStoreT]):
     """The guard of an async handler."""
 
-    def __init__(self, stores: Callable[[], AsyncStoreT]) -> None:
+    def __init__(self, source: object, stores: Callable[[], AsyncStoreT]) -> None:
+        self.reader = ActionReader(source, False, partial(_read_action_on_loop, stores))
         self._stores, self.store = stores, stores()  # a store connects on first use
 
     async def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
@@ -110,9 +119,9 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
             await _claim_in_time(self.store, work.enter, work.call)
         except UndecidedError as error:
             work.verdict = wire.aborted(str(error))
-        if work.verdict is not None:
+        if work.verdict is not None or work.restarts:
             await self.store.close()
-            raise Decided
+            self._exit_handler()
         return work
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -155,7 +164,8 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
 class SyncBlock(Block, Generic[StoreT]):
     """The guard of a sync handler."""
 
-    def __init__(self, stores: Callable[[], StoreT]) -> None:
+    def __init__(self, source: object, stores: Callable[[], StoreT]) -> None:
+        self.reader = ActionReader(source, True, partial(_read_action_in_thread, stores))
         self._stores, self.store = stores, stores()
 
     def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
@@ -165,9 +175,9 @@ class SyncBlock(Block, Generic[StoreT]):
             work.enter(self.store)
         except UndecidedError as error:
             work.verdict = wire.aborted(str(error))
-        if work.verdict is not None:
+        if work.verdict is not None or work.restarts:
             self.store.close()
-            raise Decided
+            self._exit_handler()
         return work
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -203,10 +213,48 @@ class SyncBlock(Block, Generic[StoreT]):
 def current_block() -> Block | None:
     """Return the barrier that the current call has opened, if any."""
     try:
-        guard = current_step().state.guard
+        guard: object = current_step().state.guard
     except NotInStep:
         return None
     return guard if isinstance(guard, Block) else None
+
+
+class _ReadAction:
+    """The work of an `ActionReader`."""
+
+    def __init__(self) -> None:
+        step = current_step()
+        assert step.state.served is not None
+        self.call, self.never_ran = GuardedCall(step, step.state.served), False
+
+    def __call__(self, store: Store) -> None:
+        limit_lock_wait(store, self.call)
+        stored, never_ran = read_action(store, self.call)
+        store.commit()
+        self.call.step.state.stored_action, self.never_ran = stored, never_ran
+
+
+async def _read_action_on_loop(stores: Callable[[], AsyncStore]) -> bool:
+    store, work = stores(), _ReadAction()
+    try:
+        await _claim_in_time(store, work, work.call)
+    finally:
+        await run_to_completion(store.close(), name="amends-barrier-close")
+    return work.never_ran
+
+
+async def _read_action_in_thread(stores: Callable[[], Store]) -> bool:
+    work = _ReadAction()
+    with closing(stores()) as store:
+        work(store)
+    return work.never_ran
+
+
+def limit_lock_wait(store: Store, call: GuardedCall) -> None:
+    """Set a lock timeout for a thread, which cannot be cancelled."""
+    limit_s = _wait_limit_s(call)
+    if not store.cancellable and limit_s is not None and store.on_postgresql:
+        store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
 
 
 async def _claim_in_time(store: AsyncStore, work: Callable[[Store], None], call: GuardedCall) -> None:
@@ -245,5 +293,5 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"{name} was given a sessionmaker in an `async def` handler, which would block every other call: use an "
             "async_sessionmaker, or make the handler sync"
         )
-    step.state.guard = guard
+    step.state.guard, step.state.action_reader = guard, guard.reader
     return GuardedCall(step, served)

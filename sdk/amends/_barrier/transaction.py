@@ -5,7 +5,7 @@ from __future__ import annotations
 from amends._barrier import claims
 from amends._barrier.claims import Claim
 from amends._barrier.errors import BarrierUseError, UndecidedError
-from amends._barrier.guards import GuardedWork
+from amends._barrier.guards import GuardedWork, limit_lock_wait
 from amends._barrier.rules import Query, RowState, Rule, rule_for
 from amends._barrier.store import Store
 from amends.participant import _wire as wire
@@ -57,7 +57,7 @@ class GuardedTransaction(GuardedWork):
             return call.reject(refusal, sealed=False)
         try:
             with store.translate_errors():
-                self._limit_lock_wait(store)
+                limit_lock_wait(store, call)
                 row = store.claim_or_read({**call.own_row(RowState.REJECTED), **claims.columns_of(final)})
                 if row is None:
                     claims.check_not_purged(store, call)

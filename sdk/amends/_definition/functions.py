@@ -179,7 +179,8 @@ class FunctionStep(Generic[Req, Res]):
         """Declare the function that undoes this step.
 
         It receives the action's request and response. The response is None if the outcome is unknown: the action may or
-        may not have run, so find its work by `current_step().action_key`.
+        may not have run, so find its work by `current_step().action_key`. Behind the barrier, it gets the stored
+        response even if the reply was lost.
         """
         parameters, _ = _signature(function)
         if not _fits(parameters, [self.request, cast("Any", self.response) | None]):

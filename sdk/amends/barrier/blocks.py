@@ -18,14 +18,14 @@ class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
     """The guard of an async handler."""
 
     def __init__(self, sessions: Callable[[], AsyncSession]) -> None:
-        super().__init__(lambda: AsyncSessionStore(sessions()))
+        super().__init__(sessions, lambda: AsyncSessionStore(sessions()))
 
 
 class SyncSessionBlock(SyncBlock[SessionStore]):
     """The guard of a sync handler."""
 
     def __init__(self, sessions: Callable[[], Session]) -> None:
-        super().__init__(lambda: SessionStore(sessions()))
+        super().__init__(sessions, lambda: SessionStore(sessions()))
 
 
 def before_commit(work: Callable[[Session], object]) -> None:

@@ -36,7 +36,7 @@ class SyncDjangoBlock(SyncBlock[DjangoStore]):
 
     def __init__(self, using: str | None, unguarded: Collection[str] = ()) -> None:
         alias = _alias(using)
-        super().__init__(lambda: DjangoStore(alias, unguarded))
+        super().__init__(alias, lambda: DjangoStore(alias, unguarded))
 
     def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_async: str) -> WorkT:
         """Like `open`, but only in the thread that will commit."""
@@ -53,7 +53,7 @@ class AsyncDjangoBlock(AsyncBlock[AsyncDjangoStore]):
 
     def __init__(self, using: str | None) -> None:
         alias = _alias(using)
-        super().__init__(lambda: AsyncDjangoStore(alias))
+        super().__init__(alias, lambda: AsyncDjangoStore(alias))
 
     async def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_sync: str) -> WorkT:
         """Like `open`, with an error message for Django."""

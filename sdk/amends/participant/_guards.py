@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 from amends.participant._wire import Refusal
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from google.protobuf.message import Message
 
@@ -41,8 +41,23 @@ about_to_commit: ContextVar[Callable[[], None] | None] = ContextVar("amends_abou
 """A hook called just before `Guard.returned`. A rehearsal raises from it to simulate a crash, and `raised` runs."""
 
 
+class ActionReader(NamedTuple):
+    """Lets a later compensation ask the barrier that an action used.
+
+    Attributes:
+        source: equal for two barriers in the same database.
+        threaded: whether `read` blocks instead of suspending.
+        read: sets the current step's `stored_action`, if there is one. Returns whether the action has not happened and
+            never will.
+    """
+
+    source: object
+    threaded: bool
+    read: Callable[[], Awaitable[bool]]
+
+
 class Decided(BaseException):
-    """Exits the handler because its guard has a verdict. `except Exception` does not catch it."""
+    """Exits the handler because its guard has a verdict, or to restart it. `except Exception` does not catch it."""
 
 
 class Guard(Protocol):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import grpc
     from google.protobuf.message import Message
 
-    from amends.participant._guards import Guard, SyncGuard
+    from amends.participant._guards import ActionReader, Guard, SyncGuard
 
 SagaId = NewType("SagaId", str)
 StepName = NewType("StepName", str)
@@ -117,6 +117,9 @@ class CallState:
     guard: Guard | SyncGuard | None = None
     served: ServedCall | None = None  # None if a test calls the handler directly
     stored_action: StoredAction | None = None
+    action_reader: ActionReader | None = None  # set by a barrier
+    restarts_with_action: bool = False  # a barrier that finds the action's response must exit the handler
+    marks_attached: bool = False
     thread_id: int | None = None  # of a sync handler
     writes: RemoteWrites | None = None
 

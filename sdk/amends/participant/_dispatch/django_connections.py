@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -88,8 +88,9 @@ def close_idle() -> None:
     """Close the connections that sync handlers have left open. A thread that serves again reconnects."""
     if _idle:  # Django refuses to close a connection on an event loop.
         closer = threading.Thread(target=_close_idle, name="amends-django-close", daemon=True)
-        closer.start()
-        closer.join(CLOSE_TIMEOUT_S)
+        with suppress(RuntimeError):  # The interpreter is exiting.
+            closer.start()
+            closer.join(CLOSE_TIMEOUT_S)
 
 
 async def close_all() -> None:
@@ -135,8 +136,8 @@ def _queue(work: Callable[[], None]) -> bool:
     if not shared:
         connection_created.connect(_on_connection)
     for each in others:
-        each.health_check_enabled |= each.errors_occurred
         if not each.in_atomic_block and each not in shared:
+            each.health_check_enabled |= each.errors_occurred
             each.health_check_done = False
     if shared and all(each.connection is None for each in (*shared, *others)):
         return False
@@ -147,8 +148,9 @@ def _queue(work: Callable[[], None]) -> bool:
 
 
 def _on_task_done(task: asyncio.Task[None]) -> None:
+    """Once the main thread has ended, the shared thread takes no more work. Exiting closes its connections."""
     _tasks.discard(task)
-    if not task.cancelled() and (error := task.exception()) is not None:
+    if not task.cancelled() and (error := task.exception()) is not None and threading.main_thread().is_alive():
         log.warning("cannot recycle Django's database connections: %r", error)
 
 

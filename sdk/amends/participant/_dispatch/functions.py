@@ -10,6 +10,7 @@ import threading
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from concurrent import futures
 from functools import partial, wraps
+from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import grpc
@@ -30,6 +31,7 @@ from amends._payload_marks import (
     with_accepted_request,
 )
 from amends.errors import UnreadablePayloadError, WrongMessageError
+from amends.participant._dispatch.stored_responses import StoredResponses
 from amends.participant.context import Direction, current_step
 from amends.participant.errors import NotInStep, Rejected
 
@@ -68,9 +70,14 @@ def service_handler(service: Service) -> grpc.GenericRpcHandler:
 
 def _behaviours(step: FunctionStep[Any, Any]) -> Iterator[tuple[str, Behaviour]]:
     calls = _Calls(step)
-    yield step.rpc, _adapt(step.function, calls.action)
+    action = _adapt(step.function, calls.action)
     if step.compensation_function:
-        yield step.compensation_rpc, _adapt(step.compensation_function, calls.compensation)
+        compensation = _adapt(step.compensation_function, calls.compensation)
+        if step.response is not NoneType:
+            stored = StoredResponses(step)
+            action, compensation = stored.action(action), stored.compensation(compensation)
+        yield step.compensation_rpc, compensation
+    yield step.rpc, action
     if step.lookup_function:
         yield step.lookup_rpc, _adapt(step.lookup_function, calls.lookup)
 
@@ -235,7 +242,7 @@ def _current_step() -> StepContext | None:
 
 def _with_marks(message: Message) -> Message:
     step = _current_step()
-    if step is not None and (header := step.header(HEADER)):
+    if step is not None and not step.state.marks_attached and (header := step.header(HEADER)):
         attach(message, table_in_header(header))
     return message
 

@@ -1,0 +1,182 @@
+"""Gives a function step's compensation the response that the barrier stored, if the coordinator never received it.
+
+The function takes the response as an argument, but only its body names the barrier's database. So:
+
+1. If this process knows where the action's barrier is, it reads the response before it calls the function.
+2. Otherwise the function starts with None. If its barrier then finds a response, the barrier rolls back and exits the
+   function, which starts again with that response.
+3. If the function returns on an unproven None without opening its barrier, the call fails, because work may remain.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+import threading
+from contextlib import suppress
+from functools import wraps
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from amends._payload_marks import HEADER, attach, split_accepted_request, table_in_header
+from amends.participant._dispatch.concurrency import run_sync
+from amends.participant._guards import Decided
+from amends.participant.context import ActionTarget, current_step
+from amends.participant.errors import NotDone, NotInStep
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from amends._definition.functions import FunctionStep
+    from amends.participant._dispatch.handler_contexts import HandlerContext
+    from amends.participant._guards import ActionReader
+    from amends.participant.context import StepContext
+
+    Behaviour = Callable[[Any, Any], Any]  # Any: each handler's own request and context
+    AsyncBehaviour = Callable[[Any, Any], Awaitable[Any]]
+
+log = logging.getLogger("amends.participant")
+
+REMEMBERED_ACTIONS = 256
+_BARRIERS = {"amends.barrier": ("transaction", "effect"), "amends.django": ("atomic", "effect")}
+
+
+class StoredResponses:
+    """Wraps the action and the compensation of one step."""
+
+    def __init__(self, step: FunctionStep[Any, Any]) -> None:
+        self._step = step
+        self._lock = threading.Lock()
+        self._readers: dict[object, ActionReader] = {}
+        self._latest: ActionReader | None = None
+        self._varies = False  # The action has used several databases, so the latest says nothing about other keys.
+
+    def action(self, behaviour: Behaviour) -> Behaviour:
+        """Remember the barrier that each call opens."""
+        return _around(behaviour, self._act)
+
+    def compensation(self, behaviour: Behaviour) -> Behaviour:
+        """Fill in a missing `action_response`."""
+        return _around(behaviour, self._compensate)
+
+    async def _act(self, behaviour: AsyncBehaviour, request: Any, context: HandlerContext) -> Any:
+        try:
+            return await behaviour(request, context)
+        finally:
+            if (step := _served_step()) is not None and (reader := step.state.action_reader) is not None:
+                with self._lock:
+                    self._varies |= self._latest is not None and self._latest.source != reader.source
+                    self._latest = self._readers[step.ledger_key] = reader
+                    if len(self._readers) > REMEMBERED_ACTIONS:
+                        del self._readers[next(iter(self._readers))]
+
+    async def _compensate(self, behaviour: AsyncBehaviour, both: Any, context: HandlerContext) -> Any:
+        step = _served_step()
+        if step is None or both.HasField("action_response") or step.action_target is not ActionTarget.SAME:
+            return await behaviour(both, context)
+        state, never_ran = step.state, await self._read_action(step)
+        if not _has_found(step):
+            state.restarts_with_action = True
+            try:
+                result = await behaviour(_copy(both), context)
+            except (Decided, NotDone, Exception):
+                if not _has_found(step):
+                    raise
+            else:
+                if not _has_found(step):
+                    return result if never_ran or state.guard is not None else self._unguarded(result, context)
+            state.restarts_with_action, state.writes = False, None  # This is like a new attempt.
+        return await behaviour(_completed(both, step), context)
+
+    async def _read_action(self, step: StepContext) -> bool:
+        """Set the step's `stored_action` if there is one. Return whether the action has not happened and never will."""
+        reader = self._readers.get(step.ledger_key_of_action) or (None if self._varies else self._latest)
+        assert step.state.served is not None
+        if reader is None or reader.threaded != step.state.served.threaded:
+            return False
+        try:
+            return await reader.read()
+        except (NotDone, Exception) as error:  # noqa: BLE001 - the function's own barrier reports what is wrong
+            log.debug("cannot read the stored response of %s: %r", step.action_key, error)
+            return False
+
+    def _unguarded(self, result: Any, context: HandlerContext) -> Any:
+        function = self._step.compensation_function
+        if result is None or function is None or not _mentions_barrier(function):
+            return result
+        text = (
+            f"{function.__name__} got None and returned without opening its barrier, but the action may have happened: "
+            "test the response inside the barrier's block"
+        )
+        log.error("%s", text)
+        context.set_code(grpc.StatusCode.INTERNAL)
+        context.set_details(text)
+        return None
+
+
+def _around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], Coroutine[Any, Any, Any]]) -> Behaviour:
+    """Apply an async wrapper to a sync or async handler, which keeps its kind."""
+
+    async def on_loop(request: Any, context: Any) -> Any:
+        return await wrapper(behaviour, request, context)
+
+    async def call_sync(request: Any, context: Any) -> Any:
+        return behaviour(request, context)
+
+    @wraps(behaviour)
+    def in_thread(request: Any, context: Any) -> Any:
+        return run_sync(wrapper(call_sync, request, context))
+
+    return on_loop if inspect.iscoroutinefunction(behaviour) else in_thread
+
+
+def _served_step() -> StepContext | None:
+    with suppress(NotInStep):
+        if (step := current_step()).state.served is not None:
+            return step
+    return None
+
+
+def _has_found(step: StepContext) -> bool:
+    return step.state.stored_action is not None and step.state.guard is None
+
+
+def _copy(both: Any) -> Any:
+    """The handler attaches marks to its request, which must happen only once."""
+    return both.FromString(both.SerializeToString())
+
+
+def _completed(both: Any, step: StepContext) -> Any:
+    """Build the request that the coordinator would have sent with the response."""
+    assert step.state.stored_action is not None
+    response, accepted = split_accepted_request(step.state.stored_action.response, both.action_response.DESCRIPTOR)
+    if header := step.header(HEADER):
+        attach(both, table_in_header(header))
+    step.state.marks_attached = True
+    both.action_response.SetInParent()
+    both.action_response.MergeFromString(response)
+    if accepted is not None:
+        both.action_request.ParseFromString(accepted)
+    return both
+
+
+def _mentions_barrier(function: Callable[..., object]) -> bool:
+    """Return whether a function's own code can open a barrier. One that never does handles None in its own way."""
+    inner: Any = inspect.unwrap(function)
+    try:
+        found = inspect.getclosurevars(inner)
+    except (TypeError, ValueError):
+        return False
+    values = [*found.globals.values(), *found.nonlocals.values()]
+    used = set(inner.__code__.co_names)
+    for path, names in _BARRIERS.items():
+        if (module := sys.modules.get(path)) is None:
+            continue
+        wanted = [getattr(module, name) for name in names]
+        if not used.isdisjoint(names):
+            wanted += [module, sys.modules["amends"]] if path.partition(".")[2] in used else [module]
+        if any(value is each for value in values for each in wanted):
+            return True
+    return False

@@ -1,0 +1,138 @@
+"""After a lost reply, a function step's compensation gets the response that the barrier stored (S4)."""
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from google.protobuf.message_factory import GetMessageClass
+
+import amends.django
+from amends import ParticipantServer, Service, barrier
+from amends._definition.payloads import to_message
+from tests.support.barrier.django_rig import django_rig_at
+from tests.support.barrier.stage import NO_COORDINATOR, Step, rig_at
+
+STEP = Step(saga_id="s-1")
+
+
+@dataclass
+class Seat:
+    seat: str
+
+
+@dataclass
+class Held:
+    number: int
+    note: str | None = None
+
+
+@pytest.fixture(
+    params=[
+        *(f"sqlite-{each}" for each in ("transaction-sync", "transaction-async", "effect-sync", "effect-async")),
+        *(f"sqlite-{each}-django" for each in ("atomic-sync", "effect-sync", "effect-async")),
+        *(
+            pytest.param(f"postgresql-{each}", marks=pytest.mark.slow)
+            for each in ("transaction-async", "atomic-sync-django")
+        ),
+    ]
+)
+async def case(request):
+    database, form, kind, *django = request.param.split("-")
+    url = request.getfixturevalue("sqlite_url" if database == "sqlite" else "empty_postgres")
+    async with django_rig_at(url) if django else rig_at(url, plain=kind == "sync") as rig:
+        block = partial(getattr(amends.django if django else barrier, form), rig.sessions)
+        yield SimpleNamespace(rig=rig, block=block, sync=kind == "sync", undone=[])
+
+
+def seats(case, *, early=False):
+    """Return a service. Its compensation tests the response before its block if `early`."""
+    service, block = Service("stored.Seats"), case.block
+
+    def note(request, held, effect):
+        assert not getattr(effect, "started_before", False)
+        case.undone.append((request, held))
+
+    def hold(request: Seat) -> Held:
+        with block():
+            return Held(0)  # It serializes to no bytes.
+
+    def release(request: Seat, held: Held | None) -> None:
+        if not (early and held is None):
+            assert barrier.transaction  # The SDK sees that this function uses the barrier.
+            with block() as effect:
+                note(request, held, effect)
+
+    async def hold_async(request: Seat) -> Held:
+        async with block():
+            return Held(0)
+
+    async def release_async(request: Seat, held: Held | None) -> None:
+        if not (early and held is None):
+            assert amends.django.effect
+            async with block() as effect:
+                note(request, held, effect)
+
+    hold_async.__name__ = "hold"
+    service.step(hold if case.sync else hold_async).compensate(release if case.sync else release_async)
+    return service
+
+
+@asynccontextmanager
+async def process(service, request):
+    """Serve with empty memory. Yields a function that makes the call of one direction and returns its status."""
+    message = to_message(type(request), request, "the request")
+    both = GetMessageClass(service.descriptor.methods_by_name["CompensateHold"].input_type)(action_request=message)
+    server = ParticipantServer("seats", coordinator=NO_COORDINATOR, stop_grace_s=0)
+    server.add(service)
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+
+        async def call(direction, step=STEP):
+            rpc, sent = ("Hold", message) if direction == "action" else ("CompensateHold", both)
+            try:
+                await channel.unary_unary(f"/{service.name}/{rpc}")(
+                    sent.SerializeToString(), metadata=step.metadata(direction), timeout=20
+                )
+            except grpc.aio.AioRpcError as error:
+                return f"{error.code().name} {error.details()}"
+            return "OK"
+
+        yield call
+
+
+@pytest.mark.parametrize("early", [False, True])
+async def test_in_the_same_process(case, early):
+    never = Step(saga_id="s-2")
+    async with process(seats(case, early=early), Seat("a")) as call:
+        assert [await call(each) for each in ("action", "compensation", "compensation")] == ["OK"] * 3
+        assert await call("compensation", never) == "OK"
+        assert "will never run" in await call("action", never)
+    assert case.undone == [(Seat("a"), Held(0))]
+
+
+async def test_after_a_restart(case):
+    async with process(seats(case), Seat("a")) as call:
+        assert await call("action") == "OK"
+    async with process(seats(case, early=True), Seat("a")) as call:
+        assert "returned without opening its barrier" in await call("compensation")
+    async with process(seats(case), Seat("a")) as call:
+        assert [await call("compensation") for _ in range(2)] == ["OK"] * 2
+    assert case.undone == [(Seat("a"), Held(0))]
+
+
+async def test_a_function_that_never_uses_the_barrier_gets_none():
+    service, seen = Service("stored.Plain"), []
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        return Held(1)
+
+    @hold.compensate
+    def release(request: Seat, held: Held | None) -> None:
+        seen.append(held)
+
+    async with process(service, Seat("a")) as call:
+        assert [await call(each) for each in ("action", "compensation")] == ["OK"] * 2
+    assert seen == [None]
