@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import Error, InterfaceError, OperationalError, connections
 
-from amends._barrier.errors import BarrierUseError, sqlstate_of, translate_driver_error, unreachable
+from amends._barrier.errors import BarrierUseError, UndecidedError, sqlstate_of, translate_driver_error, unreachable
 from amends._barrier.rules import RowState
 from amends._barrier.store import SET_LOCK_TIMEOUT, Row, Store, Values
 from amends.django._transactions import CREATE_TABLES, Result, Transaction, execute, insert_sql, parse_time, time_sql
@@ -71,6 +71,11 @@ class DjangoStore(Store):
         try:
             yield
         except Error as error:
+            if getattr(error.__cause__, "sqlite_errorname", "") == "SQLITE_LOCKED_SHAREDCACHE":
+                raise UndecidedError(
+                    "another connection holds the in-memory database, so this call did not run; in a test, use "
+                    "TransactionTestCase instead of TestCase, and give the test database a file name"
+                ) from error
             known = translate_driver_error(error.__cause__, create_tables=CREATE_TABLES.format(alias=self.alias))
             if known is None and self._is_unreachable(error):
                 known = unreachable(error)

@@ -9,10 +9,8 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from sqlalchemy import delete
 
-from amends.outbox import TABLES
-from tests.conformance.outbox.rigs import KINDS, Rig
+from tests.conformance.outbox.rigs import KINDS, Rig, rig_for
 from tests.support.postgres import PostgresServer
 
 
@@ -25,15 +23,5 @@ def shared_database(postgres: PostgresServer) -> str:
 @pytest_asyncio.fixture(params=KINDS)
 async def rig(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Rig]:
     """A participant's database with an empty outbox."""
-    database, _, kind = str(request.param).partition("-")
-    url = f"sqlite:///{tmp_path / 'participant.db'}" if database == "sqlite" else shared(request)
-    rig = Rig(url, threaded=kind == "sync")
-    yield rig
-    await rig.alter(*(delete(table) for table in TABLES.sorted_tables))
-    await rig.close()
-
-
-def shared(request: pytest.FixtureRequest) -> str:
-    """A PostgreSQL database. The server starts only if a test needs it."""
-    url: str = request.getfixturevalue("shared_database")
-    return url
+    async with rig_for(request, tmp_path) as rig:
+        yield rig

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
+from django.db.backends.signals import connection_created
 from google.protobuf.wrappers_pb2 import StringValue
-from sqlalchemy import Engine, Executable, create_engine, event, select
+from sqlalchemy import Engine, Executable, create_engine, delete, event, select
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
+import amends.django
 from amends import outbox
 from amends.outbox.tables import OUTBOX
 from tests.support.combinations import combinations
+from tests.support.django_app import django_database
 from tests.support.engines import closed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import AsyncGenerator, Callable, Iterable
+    from pathlib import Path
+
+    import pytest
 
 T = TypeVar("T")
 
@@ -43,10 +50,21 @@ class Rig:
         self.sync_sessions = sessionmaker(self.sync_engine)
         self.async_sessions = async_sessionmaker(self.async_engine)
         self.sessions: Sessions = self.sync_sessions if threaded else self.async_sessions
+        self.alias: str | None = None
         self.statements: list[str] = []
         outbox.TABLES.create_all(self.sync_engine)
         for engine in (self.sync_engine, self.async_engine.sync_engine):
             event.listen(engine, "before_cursor_execute", self._seen)
+
+    def watch_django(self, connection: Any, **_: object) -> None:
+        """Record the statements of a new Django connection."""
+        connection.execute_wrappers[:] = [lambda run, sql, *rest: self.statements.append(sql) or run(sql, *rest)]
+
+    def relay(self, *arguments: Any) -> Any:
+        """Return a relay, which is Django's if the rig has an alias."""
+        return (
+            amends.django.Relay(*arguments, using=self.alias) if self.alias else outbox.Relay(self.sessions, *arguments)
+        )
 
     async def run(self, work: Callable[[Session | AsyncSession], T]) -> T:
         """Run `work` in a transaction."""
@@ -66,9 +84,9 @@ class Rig:
             rows = session.execute(select(OUTBOX.c.key, OUTBOX.c.payload).order_by(OUTBOX.c.id))
             return [(key, payload_text(payload)) for key, payload in rows]
 
-    def seen(self, beginning: str) -> int:
-        """Count the executed statements with this prefix."""
-        return sum(statement.startswith(beginning) for statement in self.statements)
+    def seen(self, beginning: str, table: str = "") -> int:
+        """Count the executed statements with this prefix that name the table."""
+        return sum(statement.startswith(beginning) and table in statement for statement in self.statements)
 
     def refusals(self) -> int:
         """How often events that still wait were refused."""
@@ -96,6 +114,22 @@ class Rig:
     async def close(self) -> None:
         await closed(self.sync_engine)
         await closed(self.async_engine)
+
+
+@asynccontextmanager
+async def rig_for(request: pytest.FixtureRequest, folder: Path) -> AsyncGenerator[Rig]:
+    """A rig with an empty outbox. The PostgreSQL server starts only if a test needs it."""
+    database, _, kind = str(request.param).partition("-")
+    url = (
+        f"sqlite:///{folder / 'participant.db'}" if database == "sqlite" else request.getfixturevalue("shared_database")
+    )
+    rig = Rig(url, threaded=kind != "async")
+    async with django_database(url) if kind == "django" else nullcontext() as rig.alias:
+        connection_created.connect(rig.watch_django)
+        yield rig
+        connection_created.disconnect(rig.watch_django)
+    await rig.alter(*(delete(table) for table in outbox.TABLES.sorted_tables))
+    await rig.close()
 
 
 def publish_text(session: Session | AsyncSession, key: str, text: str, *, topic: str = "orders") -> str:

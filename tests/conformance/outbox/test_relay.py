@@ -11,10 +11,19 @@ from sqlalchemy import insert, select, text, update
 
 from amends.outbox import Event, MemoryPublisher, PublishError, PublisherUnavailableError, Relay, RelayOptions, publish
 from amends.outbox.tables import OUTBOX, RELAY
-from tests.conformance.outbox.rigs import QUICK, Rig, texts
+from tests.conformance.outbox.rigs import KINDS, QUICK, Rig, rig_for, texts
 from tests.support.waiting import eventually
 
 ONE_HOUR = timedelta(hours=1)
+
+
+@pytest.fixture(
+    params=[*KINDS, *(pytest.param(each, marks=pytest.mark.slow) for each in ("sqlite-django", "postgresql-django"))]
+)
+async def rig(request, tmp_path):
+    """SQLAlchemy writes the events, and either relay delivers them."""
+    async with rig_for(request, tmp_path) as rig:
+        yield rig
 
 
 async def test_events_are_delivered_in_order_and_deleted(rig: Rig) -> None:
@@ -23,7 +32,7 @@ async def test_events_are_delivered_in_order_and_deleted(rig: Rig) -> None:
     for turn in range(3):
         for key in ("a", "b", "c"):
             await rig.publish(key, *(f"{key}{turn}.{number}" for number in range(10)))
-    async with Relay(rig.sessions, publisher, replace(QUICK, batch_size=7)):
+    async with rig.relay(publisher, replace(QUICK, batch_size=7)):
         await publisher.received(90)
         await eventually(lambda: rig.written() == [], what="what is delivered is deleted")
     for key in ("a", "b", "c"):
@@ -44,7 +53,7 @@ async def test_an_event_arrives_as_it_was_published(rig: Rig) -> None:
             session=session,
         )
     )
-    async with Relay(rig.sessions, publisher, QUICK):
+    async with rig.relay(publisher, QUICK):
         (event,) = await publisher.received(1)
     assert (event.event_id, event.topic, event.key) == (event_id, "orders.placed", "order-1")
     assert (event.payload, event.content_type, event.type_name) == (b"\x00{}", "application/json", "")
@@ -54,7 +63,7 @@ async def test_an_event_arrives_as_it_was_published(rig: Rig) -> None:
 
 async def test_local_commit_wakes_the_relay(rig: Rig) -> None:
     publisher = MemoryPublisher()
-    async with Relay(rig.sessions, publisher, replace(QUICK, poll_interval=ONE_HOUR)):
+    async with rig.relay(publisher, replace(QUICK, poll_interval=ONE_HOUR)):
         await rig.publish("a", "first")
         await publisher.received(1)
         await rig.publish("a", "second")
@@ -69,7 +78,7 @@ async def test_failing_key_blocks_no_other(rig: Rig) -> None:
     publisher.faults["a"] = PublishError("no such topic")
     await rig.publish("a", "a1", "a2")
     await rig.publish("b", "b1", "b2")
-    async with Relay(rig.sessions, publisher, QUICK):
+    async with rig.relay(publisher, QUICK):
         await publisher.received(2)
         await eventually(lambda: rig.refusals() >= 2, what="it is tried again")
         await rig.publish("b", "b3")
@@ -85,7 +94,7 @@ async def test_failure_is_recorded_on_the_event(rig: Rig) -> None:
     publisher = MemoryPublisher()
     publisher.faults["a"] = PublishError("no such topic")
     await rig.publish("a", "a1", "a2")
-    async with Relay(rig.sessions, publisher, QUICK):
+    async with rig.relay(publisher, QUICK):
         await eventually(lambda: rig.refusals() >= 1, what="it is refused")
     with rig.sync_sessions() as session:
         first, second = session.execute(select(OUTBOX).order_by(OUTBOX.c.id)).all()
@@ -123,7 +132,7 @@ async def test_an_event_that_hangs_holds_up_only_its_key(rig: Rig) -> None:
     """O4: while the broker doesn't answer for one key, the events of all others are delivered, also later ones."""
     publisher = Hanging("a")
     await rig.publish("a", *(f"a{number}" for number in range(10)))
-    async with Relay(rig.sessions, publisher, replace(QUICK, batch_size=5, poll_interval=ONE_HOUR)):
+    async with rig.relay(publisher, replace(QUICK, batch_size=5, poll_interval=ONE_HOUR)):
         await publisher.hangs.wait()
         for number in range(3):
             await rig.publish("b", f"b{number}")
@@ -141,7 +150,7 @@ async def test_many_keys_that_hang_leave_room_for_others(rig: Rig) -> None:
     await rig.alter(update(OUTBOX).values(attempt_count=9))
     await rig.publish("b", "b1", "b2")
     options = replace(QUICK, keys_at_once=4, batch_size=5, publish_timeout=ONE_HOUR, lease=ONE_HOUR * 2)
-    async with Relay(rig.sessions, publisher, options):
+    async with rig.relay(publisher, options):
         try:
             assert texts(await publisher.received(2)) == ["b1", "b2"]
         finally:
@@ -153,7 +162,7 @@ async def test_an_event_that_hangs_is_tried_again(rig: Rig) -> None:
     """O2: an event that times out is published again before later events of its key."""
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
-    async with Relay(rig.sessions, publisher, replace(QUICK, publish_timeout=timedelta(milliseconds=30))):
+    async with rig.relay(publisher, replace(QUICK, publish_timeout=timedelta(milliseconds=30))):
         await eventually(lambda: rig.refusals() >= 1, what="it timed out")
         publisher.released.set()
         await publisher.received(2)
@@ -163,7 +172,7 @@ async def test_an_event_that_hangs_is_tried_again(rig: Rig) -> None:
 async def test_cancellation_inside_the_publisher_is_retried(rig: Rig) -> None:
     publisher = Cancelling()
     await rig.publish("a", "a1", "a2")
-    async with Relay(rig.sessions, publisher, QUICK):
+    async with rig.relay(publisher, QUICK):
         await publisher.received(2)
         await eventually(lambda: rig.written() == [], what="what is delivered is deleted")
     assert texts(publisher.deliveries) == ["a1", "a2"]
@@ -191,7 +200,7 @@ async def test_broker_outage_counts_no_attempts(rig: Rig, caplog: pytest.LogCapt
     publisher.faults["*"] = PublisherUnavailableError("connection refused")
     for key in ("a", "b"):
         await rig.publish(key, f"{key}1", f"{key}2")
-    async with Relay(rig.sessions, publisher, QUICK):
+    async with rig.relay(publisher, QUICK):
         await eventually(lambda: caplog.text.count("unreachable") >= 2, what="it is tried again")
         assert rig.refusals() == 0
         publisher.faults.clear()
@@ -203,9 +212,9 @@ async def test_only_one_relay_delivers(rig: Rig) -> None:
     """O3: of several relays one delivers, so nothing is delivered twice and no order is broken."""
     publisher = MemoryPublisher()
     async with (
-        Relay(rig.sessions, publisher, QUICK),
-        Relay(rig.sessions, publisher, QUICK),
-        Relay(rig.sessions, publisher, QUICK),
+        rig.relay(publisher, QUICK),
+        rig.relay(publisher, QUICK),
+        rig.relay(publisher, QUICK),
     ):
         for turn in range(10):
             for key in ("a", "b"):
@@ -221,8 +230,8 @@ async def test_dead_relay_is_replaced_after_its_lease(rig: Rig) -> None:
     publisher = MemoryPublisher()
     await rig.publish("a", "a1")
     await rig.alter(insert(RELAY).values(name="relay", holder="dead", expire_s=4e9))
-    async with Relay(rig.sessions, publisher, QUICK):
-        await eventually(lambda: rig.seen("SELECT amends_outbox_relay") >= 2, what="it has looked")
+    async with rig.relay(publisher, QUICK):
+        await eventually(lambda: rig.seen("SELECT", "amends_outbox_relay") >= 2, what="it has looked")
         assert publisher.deliveries == []
         await rig.alter(update(RELAY).values(expire_s=1.0))
         await publisher.received(1)
@@ -232,7 +241,7 @@ async def test_relay_stops_when_it_loses_the_lease(rig: Rig) -> None:
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
     options = replace(QUICK, lease=timedelta(milliseconds=300), publish_timeout=timedelta(milliseconds=250))
-    async with Relay(rig.sessions, publisher, options):
+    async with rig.relay(publisher, options):
         await publisher.hangs.wait()
         await rig.alter(update(RELAY).values(holder="another", expire_s=4e9))
         await publisher.cancelled.wait()
@@ -245,21 +254,21 @@ async def test_relay_stops_when_it_loses_the_lease(rig: Rig) -> None:
 async def test_stop_waits_for_events_in_flight(rig: Rig) -> None:
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
-    relay = Relay(rig.sessions, publisher, QUICK)
+    relay = rig.relay(publisher, QUICK)
     async with relay:
         await publisher.hangs.wait()
         relay.stop()
         publisher.released.set()
     assert texts(publisher.events) == ["a1"]
     assert rig.written() == [("a", "a2")]
-    async with Relay(rig.sessions, publisher, QUICK):
+    async with rig.relay(publisher, QUICK):
         await publisher.received(2)
 
 
 async def test_relay_survives_database_errors(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
-    async with Relay(rig.sessions, publisher, QUICK):
+    async with rig.relay(publisher, QUICK):
         await publisher.hangs.wait()
         await rig.alter(text("ALTER TABLE amends_outbox RENAME TO elsewhere"))
         publisher.released.set()
@@ -295,7 +304,7 @@ async def test_keys_in_backoff_are_limited(rig: Rig) -> None:
         publish_timeout=timedelta(milliseconds=500),
         held_keys_limit=3,
     )
-    async with Relay(rig.sessions, publisher, options):
+    async with rig.relay(publisher, options):
         await eventually(lambda: rig.refusals() == 3, what="all three are refused")
         await rig.publish("d", "d1")
         renewed = rig.seen("UPDATE amends_outbox_relay")
@@ -308,7 +317,7 @@ async def test_error_text_with_nul_is_recorded(rig: Rig) -> None:
     publisher = MemoryPublisher()
     publisher.faults["a"] = ValueError("NUL \0")
     await rig.publish("a", "first")
-    async with Relay(rig.sessions, publisher):
+    async with rig.relay(publisher):
         await eventually(lambda: rig.refusals() > 0, what="the failure is recorded")
 
 

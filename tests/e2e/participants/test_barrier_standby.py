@@ -11,11 +11,14 @@ import pytest
 from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
+import amends.django
 from amends import Rejected, outbox
 from tests.e2e.participants import points_calls
 from tests.e2e.participants.go_points import built, points_process
 from tests.support.barrier import effects
+from tests.support.barrier.django_rig import DjangoEffects, django_rig_at
 from tests.support.barrier.stage import Step, make_tables, rig_at, staged
+from tests.support.django_app import django_database
 from tests.support.postgres import NOT_TESTED, find_package, replicated_servers
 from tests.support.waiting import pause
 
@@ -69,9 +72,12 @@ def reject(_session):
     raise Rejected("no")
 
 
-@pytest.mark.parametrize(("database", "plain"), [("notice", False), ("error", True)], indirect=["database"])
+@pytest.mark.parametrize(
+    ("database", "plain"), [("notice", False), ("error", True), ("error", "django")], indirect=["database"]
+)
 async def test_transaction_and_lookup(servers, database, plain):
-    async with rig_at(effects.with_driver(database), plain=plain) as rig, staged(rig) as stage:
+    url = effects.with_driver(database)
+    async with django_rig_at(url) if plain == "django" else rig_at(url, plain=plain) as rig, staged(rig) as stage:
         make_tables(rig.outside)
         done, absent, refused = Step(saga_id="done"), Step(saga_id="absent"), Step(saga_id="refused")
         replay, retriable = Step(saga_id="done", headers=REPLAY), Step(saga_id="done", kind="retriable")
@@ -89,8 +95,9 @@ async def test_transaction_and_lookup(servers, database, plain):
         assert (await stage.do(refused)).sealed
 
 
-async def test_effect(servers, database):
-    rig = effects.Rig(url=database, threaded=False)
+@pytest.mark.parametrize("kind", [effects.Rig, DjangoEffects])
+async def test_effect(servers, database, kind):
+    rig = kind(url=database, threaded=False)
     async with rig_at(effects.with_driver(database), plain=True) as other:
         make_tables(other.outside)
     async with rig.serving() as caller:
@@ -101,7 +108,8 @@ async def test_effect(servers, database):
             assert (await calls[-1]()).code is grpc.StatusCode.OK
 
 
-async def test_outbox(servers, database):
+@pytest.mark.parametrize("django", [False, True])
+async def test_outbox(servers, database, django):
     """The relay already holds its lease when the event becomes visible."""
     engine, publisher = create_engine(effects.with_driver(database)), outbox.MemoryPublisher()
     outbox.TABLES.create_all(engine)
@@ -119,7 +127,10 @@ async def test_outbox(servers, database):
             outbox.publish("topic", key, b"", content_type="text/plain", session=session)
 
     write("slow")
-    async with outbox.Relay(sessions, Publisher()):
+    async with (
+        django_database(database) as alias,
+        amends.django.Relay(Publisher(), using=alias) if django else outbox.Relay(sessions, Publisher()),
+    ):
         await busy.wait()
         async with cancelled_waits(servers) as cancelled:
             await asyncio.to_thread(write, "unconfirmed")

@@ -13,9 +13,10 @@ from django.db.models.functions import Now
 from amends.django.models import JsonTextField
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+    from django.db.migrations.operations.base import Operation
     from django.db.migrations.state import ProjectState
 
 
@@ -154,9 +155,7 @@ class CreateMissingTables(migrations.RunSQL):
 
 
 class Migration(migrations.Migration):
-    initial = True
-
-    operations = [
+    operations: Sequence[Operation] = [
         CreateMissingTables(
             migrations.RunSQL.noop,
             migrations.RunSQL.noop,
@@ -164,7 +163,7 @@ class Migration(migrations.Migration):
                 migrations.CreateModel(
                     "BarrierRow",
                     [
-                        ("pk", models.CompositePrimaryKey("ledger", "key")),
+                        ("pk", models.CompositePrimaryKey("ledger", "key", serialize=False)),
                         ("ledger", models.TextField()),
                         ("key", models.TextField()),
                         ("saga", models.TextField()),
@@ -190,7 +189,7 @@ class Migration(migrations.Migration):
                 migrations.CreateModel(
                     "BarrierHorizon",
                     [
-                        ("id", models.SmallIntegerField(primary_key=True)),
+                        ("id", models.SmallIntegerField(primary_key=True, serialize=False)),
                         ("forgotten_before", models.DateTimeField()),
                     ],
                     options={
@@ -201,7 +200,7 @@ class Migration(migrations.Migration):
                 migrations.CreateModel(
                     "OutboxEvent",
                     [
-                        ("id", models.BigAutoField(primary_key=True)),
+                        ("id", models.BigAutoField(primary_key=True, serialize=False)),
                         ("event_id", models.CharField(max_length=36, unique=True)),
                         ("topic", models.TextField()),
                         ("key", models.TextField()),
@@ -224,7 +223,7 @@ class Migration(migrations.Migration):
                 migrations.CreateModel(
                     "RelayLease",
                     [
-                        ("name", models.TextField(primary_key=True)),
+                        ("name", models.TextField(primary_key=True, serialize=False)),
                         ("holder", models.TextField()),
                         ("expire_s", models.FloatField()),
                     ],

@@ -1,0 +1,238 @@
+"""Django's migrations, management commands and `start_saga`."""
+
+import asyncio
+import io
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from django.core.management import CommandError, call_command
+from django.db import connections, transaction
+from django.test import override_settings
+from sqlalchemy import create_engine, inspect, text
+
+import amends.django
+from amends import Committed, Compensated, InvalidRequestError, Rejected, Saga, Service, barrier, outbox
+from amends.django import OutboxUseError, start_saga
+from tests.support.django_app import database_settings, django_database, in_thread
+from tests.support.processes import spawn
+from tests.support.waiting import eventually
+
+TABLES = [barrier.TABLES, outbox.TABLES]
+
+
+@dataclass
+class Order:
+    name: str
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+def new_url(request, tmp_path):
+    def new(name):
+        if request.param == "sqlite":
+            return f"sqlite:///{tmp_path / name}"
+        postgres = request.getfixturevalue("postgres")
+        return postgres.url(postgres.create_database()).replace("postgresql:", "postgresql+psycopg:")
+
+    return new
+
+
+@pytest.fixture
+def connect():
+    engines = []
+    yield lambda url: engines.append(create_engine(url)) or engines[-1]
+    for engine in engines:
+        engine.dispose()
+
+
+async def manage(*arguments, **options):
+    output = io.StringIO()
+    await in_thread(partial(call_command, *arguments, stdout=output, **options))
+    return output.getvalue()
+
+
+def schema(engine):
+    found, readers = inspect(engine), ("columns", "pk_constraint", "indexes", "unique_constraints", "check_constraints")
+    tables = [name for each in TABLES for name in each.tables]
+    return {(table, what): repr(getattr(found, f"get_{what}")(table)) for table in tables for what in readers}
+
+
+def waiting():
+    from amends.django.models import OutboxEvent
+
+    return [event.key for event in OutboxEvent.objects.order_by("id")]
+
+
+async def test_migration_creates_the_tables_of_sqlalchemy(new_url, connect):
+    ours, theirs = new_url("ours"), connect(new_url("theirs"))
+    for each in TABLES:
+        each.create_all(theirs)
+    async with django_database(ours) as alias:
+        await manage("migrate", database=alias)
+        assert "No changes detected" in await manage("makemigrations", "amends", check=True, dry_run=True)
+        assert "CREATE TABLE amends_outbox " in await manage("sqlmigrate", "amends", "0001", database=alias)
+    assert schema(connect(ours)) == schema(theirs)
+    with connect(ours).connect() as connection:
+        context = MigrationContext.configure(
+            connection, opts={"include_name": lambda name, *_: name != "django_migrations"}
+        )
+        assert compare_metadata(context, TABLES) == []
+
+
+async def test_migration_keeps_existing_tables(new_url, connect):
+    url = new_url("shared")
+    engine = connect(url)
+    barrier.TABLES.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO amends_barrier_horizon VALUES (1, '2001-01-01 00:00:00')"))
+    async with django_database(url) as alias:
+        for target in ("0001", "zero", "0001"):
+            await manage("migrate", "amends", target, database=alias)
+        assert await in_thread(waiting) == []
+        assert "amends.barrierhorizon" in await manage("dumpdata", "amends", database=alias)
+
+
+async def test_router_can_keep_the_tables_out(tmp_path, connect):
+    class Elsewhere:
+        def allow_migrate(self, db, app_label, **hints):
+            return app_label != "amends"
+
+    async with django_database(url := f"sqlite:///{tmp_path / 'db'}") as alias:
+        with override_settings(DATABASE_ROUTERS=[Elsewhere()]):
+            await manage("migrate", database=alias)
+        with pytest.raises(OutboxUseError, match=r"manage\.py migrate"):
+            await in_thread(transaction.atomic(alias)(lambda: start_saga(note, Order("a"))))
+    assert inspect(connect(url)).get_table_names() == ["django_migrations"]
+
+
+notes, seen = Service("django_starts.Notes"), []
+
+
+@notes.step
+async def write(order: Order) -> None:
+    seen.append(order.name)
+
+
+@notes.step
+def start_in_atomic(order: Order) -> None:
+    with amends.django.atomic():
+        start_or_reject(order)
+
+
+@notes.step
+async def start_in_effect(order: Order) -> None:
+    async with amends.django.effect():
+        start_or_reject(order)
+
+
+def start_or_reject(order):
+    start_saga(note, order, saga_id=order.name)
+    if order.name == "rejected":
+        raise Rejected("no")
+
+
+def saga_of(step):
+    saga = Saga(step.name.replace("_", "-"), input=Order)
+    saga.pivot("only", step(saga.input))
+    return saga
+
+
+note = saga_of(write)
+
+
+async def test_a_start_commits_with_its_transaction(new_url):
+    """O1."""
+
+    def view():
+        with pytest.raises(OutboxUseError, match="needs a transaction"):
+            start_saga(note, Order("outside"))
+        with transaction.atomic(alias):
+            start_saga(note, Order("a"), saga_id="kept")
+            with suppress(KeyError), transaction.atomic(alias):
+                start_saga(note, Order("b"), saga_id="savepoint")
+                raise KeyError
+            with pytest.raises(InvalidRequestError, match="saga_id"):
+                start_saga(note, Order("c"), saga_id="a b")
+            with pytest.raises(OutboxUseError, match="needs a transaction"):
+                start_saga(note, Order("d"), using=other)
+        with transaction.atomic(alias):
+            start_saga(note, Order("e"), saga_id="rolled-back")
+            transaction.set_rollback(True, alias)
+        transaction.set_autocommit(False, alias)
+        for saga_id, end in (("dropped", transaction.rollback), ("manual", transaction.commit)):
+            start_saga(note, Order("f"), saga_id=saga_id)
+            end(alias)
+
+    async with django_database(url := new_url("db")) as alias, django_database(url) as other:
+        await manage("migrate", database=alias)
+        await in_thread(view)
+        assert await in_thread(waiting) == ["kept", "manual"]
+        with pytest.raises(OutboxUseError, match="needs a transaction"):
+            start_saga(note, Order("on the loop"))
+        assert connections[alias].connection is None
+
+
+@pytest.mark.slow
+async def test_an_embedded_client_runs_the_starts_of_steps(new_url, tmp_path):
+    """O1, O2."""
+    seen.clear()
+    async with django_database(new_url("db")) as alias:
+        await manage("migrate", database=alias)
+        async with (
+            amends.embedded(f"sqlite:///{tmp_path / 'ledger'}", services=[notes]) as client,
+            amends.django.Relay(client=client),
+        ):
+            for step in (start_in_atomic, start_in_effect):
+                for name, end in (("rejected", Compensated), (step.name, Committed)):
+                    assert isinstance(await (await client.start(saga_of(step), Order(name))).wait(), end)
+            await eventually(lambda: len(seen) == 2, what="both starts are delivered")
+        assert (sorted(seen), await in_thread(waiting)) == (["start_in_atomic", "start_in_effect"], [])
+
+
+async def test_commands_report_bad_arguments(tmp_path):
+    async with django_database(f"sqlite:///{tmp_path / 'db'}") as alias:
+        for arguments, message in [
+            (["amends_purge"], "manage.py migrate"),
+            (["amends_purge", "--older-than-days=0.01"], "at least one hour"),
+            (["amends_purge", "--older-than-days=nan"], "out of range"),
+            (["amends_purge", "--database=nowhere"], "must be an alias"),
+            (["amends_relay", "--client=nowhere.client"], "Cannot import"),
+            (["amends_relay", "--client=builtins.dict"], "must return a SyncSagaClient"),
+        ]:
+            with pytest.raises(CommandError, match=message):
+                await manage(*arguments)
+        await manage("migrate", database=alias)
+        assert await manage("amends_purge") == "Deleted 0 barrier rows.\n"
+
+
+@pytest.mark.slow
+async def test_relay_command_delivers_until_sigterm(tmp_path):
+    """O2."""
+    seen.clear()
+    url, ledger = f"sqlite:///{tmp_path / 'db'}", f"sqlite:///{tmp_path / 'ledger'}"
+    settings = {"INSTALLED_APPS": ["amends.django"], "DATABASES": {"default": database_settings(url)}}
+    (tmp_path / "relay_settings.py").write_text("".join(f"{name} = {value!r}\n" for name, value in settings.items()))
+    command = ["amends_relay", "--settings=relay_settings", f"--coordinator={amends.embedded_address(ledger)}"]
+    async with django_database(url) as alias, amends.embedded(ledger, services=[notes]):
+        await manage("migrate", database=alias)
+        await in_thread(transaction.atomic(alias)(lambda: start_saga(note, Order("a"))))
+        with spawn([sys.executable, "-m", "django", *command], cwd=tmp_path) as process:
+            await eventually(lambda: seen == ["a"], what="the saga runs", bound_s=60)
+            process.terminate()
+            assert await asyncio.to_thread(process.wait, 30) == 0
+        assert await in_thread(waiting) == []
+
+
+@pytest.mark.slow
+def test_django_and_sqlalchemy_are_optional():
+    program = (
+        "import sys; sys.modules['sqlalchemy'] = None; from amends import *; assert 'django' not in sys.modules; "
+        "import amends.django; del sys.modules['amends.django']; sys.modules['django.db'] = None; import amends.django"
+    )
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert 'pip install ".[django]"' in ended.stderr.splitlines()[-1]
