@@ -46,6 +46,10 @@ agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and 
 langgraph-demo: $(VENV)/.ready ## Run four orders through a LangGraph graph that waits for approval, and audit them
 	@$(RUN)/python -m storefront.demo_graph
 
+.PHONY: stack-demo
+stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embedded coordinator, and audit them
+	@$(RUN)/python -m bookshop.demo
+
 .PHONY: examples
 examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
 	@$(RUN)/python -m examples

@@ -70,6 +70,7 @@ nav:
       - guides/static-participants.md
       - guides/barrier.md
       - guides/outbox.md
+      - guides/django.md
   - Deploy:
       - guides/deployment.md
       - guides/containers.md

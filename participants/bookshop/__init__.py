@@ -1,0 +1,1 @@
+"""A Django shop with an embedded coordinator. `make stack-demo` runs it."""

@@ -1,0 +1,20 @@
+"""Django's settings. The demo passes a data folder and the payment API's URL in the environment."""
+
+import os
+from pathlib import Path
+
+DATA = Path(os.environ["BOOKSHOP_DATA"])
+PAYMENT_API = os.environ["BOOKSHOP_PAYMENT_API"]
+LEDGER_URL = f"sqlite:///{DATA / 'sagas.db'}"
+
+SECRET_KEY = os.urandom(32).hex()
+ALLOWED_HOSTS = ["127.0.0.1"]
+ROOT_URLCONF = "bookshop.views"
+INSTALLED_APPS = ["amends.django", "bookshop"]
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": DATA / "shop.db",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+    }
+}

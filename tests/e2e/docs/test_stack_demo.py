@@ -1,0 +1,38 @@
+"""Runs `make stack-demo`, and checks the Django guide, which quotes its application."""
+
+import pytest
+
+from bookshop.audit import CENTS, ShopData, audit
+from bookshop.payment_api import Charge
+from tests.support.docs.pages import CHECKOUT, DOCS, blocks
+
+GUIDE = DOCS / "guides" / "django.md"
+
+
+@pytest.mark.slow
+@pytest.mark.crash
+def test_stack_demo_ends_consistent(terminal):
+    assert terminal.run("python -m bookshop.demo").endswith(blocks(GUIDE, "text")[0])
+
+
+@pytest.mark.parametrize(
+    ("status", "copies", "more_charges", "inconsistent"),
+    [
+        ("cancelled", 9, [Charge("undone", CENTS, refunded=True)], 0),
+        ("cancelled", 9, [Charge("undone", CENTS)], 1),
+        ("cancelled", 9, [Charge("sold", CENTS)], 1),
+        ("cancelled", 9, [Charge("unknown", CENTS)], 1),
+        ("reserved", 8, [], 2),
+    ],
+)
+def test_audit_compares_both_sides(status, copies, more_charges, inconsistent):
+    states, shop = (
+        {"sold": "COMMITTED", "undone": "COMPENSATED"},
+        ShopData({"sold": "confirmed", "undone": status}, copies),
+    )
+    assert audit(states, shop, [Charge("sold", CENTS), *more_charges])[1] == inconsistent
+
+
+def test_guide_quotes_the_application():
+    code = "".join(path.read_text("utf-8") for path in (CHECKOUT / "participants" / "bookshop").glob("*.py"))
+    assert [quoted for quoted in blocks(GUIDE, "python") if quoted not in code] == []
