@@ -18,7 +18,7 @@ def main() -> None:
     call_command("migrate", verbosity=0)
     from bookshop.checkout import payments, shop  # Models need Django to be set up.
 
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     with (
         amends.embedded_sync(settings.LEDGER_URL, services=[shop, payments], relay=amends.django.Relay),
         make_server("127.0.0.1", 0, application) as server,

@@ -49,7 +49,7 @@ def execute(connection: BaseDatabaseWrapper, sql: str, values: Mapping[str, obje
         given = {name: _sqlite_time(each) if isinstance(each, datetime) else each for name, each in values.items()}
     with connection.cursor() as cursor:
         cursor.execute(sql, given)
-        rows = cursor.fetchall() if cursor.description else []
+        rows: list[tuple[Any, ...]] = cursor.fetchall() if cursor.description else []
         return Result([tuple(map(_without_view, row)) for row in rows], cursor.rowcount)
 
 
