@@ -97,6 +97,19 @@ def is_repeated(field: FieldDescriptor) -> bool:
     return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED if newer is None else newer)
 
 
+def holds_marked(field: FieldDescriptor) -> bool:
+    """Return whether a field is marked `debug_redact`, or holds a marked field at any depth."""
+    pending, seen = [field], set[str]()
+    while pending:
+        current = pending.pop()
+        if current.GetOptions().debug_redact:
+            return True
+        if current.message_type is not None and current.message_type.full_name not in seen:
+            seen.add(current.message_type.full_name)
+            pending += current.message_type.fields
+    return False
+
+
 def value_field(field: FieldDescriptor) -> FieldDescriptor:
     """Return the field that describes one value. For a map, that is the value field of its entries."""
     entry = field.message_type

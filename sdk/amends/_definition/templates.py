@@ -27,7 +27,7 @@ from amends._definition.references import (
     source_of,
 )
 from amends._payload_marks import add_marks, detach, implied_marks, marks_of, python_messages
-from amends._payload_rules import BOX, UNION, field_rule, is_repeated
+from amends._payload_rules import BOX, UNION, field_rule, holds_marked, is_repeated
 from amends.errors import DefinitionError, WrongMessageError
 from amends.v1 import saga_definition_pb2
 from amends.v1.annotations_pb2 import PayloadField
@@ -282,7 +282,11 @@ class _References:
         for given, item in value.items():
             key = codec.key.checked(given) if codec and codec.key else given
             if not isinstance(key, type(empty_scalar(entry["key"]))):
-                raise self._mismatch(field.name, shape, f"which cannot have the key {key!r}")
+                raise self._mismatch(
+                    field.name,
+                    shape,
+                    "which cannot have this key" if holds_marked(field) else f"which cannot have the key {key!r}",
+                )
             literal = self._single(f"{field.name}[{json.dumps(key)}]", entry["value"], item, codec)
             if source_of(item) is None or (codec and _takes_none(codec)):
                 entries[key] = literal
@@ -370,9 +374,10 @@ def _literal(message_type: type[Message], field: FieldDescriptor, value: object,
         return message_type(**{field.name: value})
     except (TypeError, ValueError, AttributeError) as error:
         wanted = shape_of_field(field).text
-        raise DefinitionError(
-            f"{where}: {field.name} is of type {wanted}, not this {type(value).__name__}: {error}"
-        ) from error
+        problem = f"{where}: {field.name} is of type {wanted}, not this {type(value).__name__}"
+        if holds_marked(field):  # protobuf quotes the value, and a client-driven saga stores this text
+            raise DefinitionError(problem) from None
+        raise DefinitionError(f"{problem}: {error}") from error
 
 
 def _check_oneofs(fields: list[tuple[FieldDescriptor, object]], where: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, NewType, cast
 
 from google.protobuf import json_format
@@ -12,7 +13,10 @@ from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.payloads import from_message, message_class, to_message
+from amends._definition.payloads import codec_of, from_message, message_class, to_message
+from amends._definition.payloads.pydantic_classes import without_input
+from amends._definition.payloads.validator_errors import HIDDEN, without_values
+from amends._payload_rules import holds_marked
 from amends.adk._messages import Json, message_schema
 from amends.adk._values import as_shown, canonical, chosen_json, fields_of, for_fields, holds_secrets, prepared, to_json
 from amends.errors import AmendsError, WrongMessageError
@@ -56,9 +60,28 @@ class Arguments:
                 )
             return to_message(self._request, _validate(self._adapter, prepared(content, self._request, "")))
         except ValidationError as error:
-            raise InvalidInputError(problems_in(error)) from None
-        except (ValueError, TypeError, json_format.Error, WrongMessageError) as error:
+            raise InvalidInputError(problems_in(error, self._sensitive_fields())) from None
+        except WrongMessageError as error:
             raise InvalidInputError(str(error)) from None
+        except (ValueError, TypeError, json_format.Error) as error:
+            raise InvalidInputError(self._describe(error)) from None
+
+    def _sensitive_fields(self) -> set[str]:
+        """Return every name that JSON may use for a field that holds a marked value."""
+        fields, codec = descriptor_of(self.message).fields, codec_of(self._request)
+        names = {each.name for each in fields if holds_marked(each)}
+        aliases = (
+            alias for each in (codec.kind.fields if codec else ()) if each.name in names for alias in each.aliases
+        )
+        return {*names, *aliases, *(each.json_name for each in fields if each.name in names)}
+
+    def _describe(self, error: Exception) -> str:
+        """The text may become the saga's abort reason. Protobuf's parser and validators quote the values."""
+        sensitive = self._sensitive_fields()
+        if sensitive and isinstance(error, TypeError):
+            return without_values(error)
+        found = re.search(r"Failed to parse (\w+) field", str(error))
+        return f"{found[1]}: invalid value ({HIDDEN})" if found and found[1] in sensitive else str(error)
 
     def key(self, message: Message, written: object) -> str:
         """Return equal text for two requests that differ only in generated defaults that `written` omits."""
@@ -106,9 +129,16 @@ def without_fence(text: str) -> str:
     return fenced[1] if (fenced := _FENCE.fullmatch(text)) else text
 
 
-def problems_in(error: ValidationError) -> str:
+def problems_in(error: ValidationError, sensitive: Collection[str] = ()) -> str:
     """Describe an error without the input that its own text quotes, which may hold secrets."""
-    return "; ".join(f"{'.'.join(map(str, each['loc']))}: {each['msg']}".removeprefix(": ") for each in error.errors())
+    problems: list[str] = []
+    for each in error.errors():
+        place = each["loc"]
+        if sensitive and (not place or place[0] in sensitive):  # The rest of the place may be a dict's key.
+            problems.append(f"{place[0] if place else ''}: {without_input(each)}")
+        else:
+            problems.append(f"{'.'.join(map(str, place))}: {each['msg']}")
+    return "; ".join(each.removeprefix(": ") for each in problems)
 
 
 def _validate(adapter: TypeAdapter[Any], content: object) -> Any:

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 from google.protobuf.message import DecodeError, EncodeError, Message
 
 from amends._payload_marks import add_marks
-from amends._payload_reading import is_python_field, read_path
+from amends._payload_reading import UnreadableFieldError, is_python_field, read_path
 from amends._payload_rules import field_name, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.plan import UnreadableResponseError
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.flow import stored_part, without_request
@@ -142,7 +143,7 @@ class Builder:
                 f"cannot build {self._place.describe(own)}: a stored payload does not parse: {error}"
             ) from error
         except (EncodeError, TypeError, ValueError) as error:
-            raise BindingError(f"cannot build {self._place.describe(own)}: {error}") from error
+            raise BindingError(f"cannot build {self._place.describe(own)}: {_describe(error)}") from None
 
 
 def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
@@ -196,10 +197,17 @@ def _move(source: Sequence[FieldDescriptor], target: Target, *, of_request: bool
     return copy_if_validated
 
 
+def _describe(error: Exception) -> str:
+    """When protobuf refuses a value, it quotes that value. Viewers read the text, and the field may be sensitive."""
+    if isinstance(error, EncodeError | UnreadableFieldError | UnreadableResponseError):
+        return str(error)
+    return f"a value is not valid for its field, such as a string that is not UTF-8 ({type(error).__name__})"
+
+
 def _forward(source: Sequence[FieldDescriptor], *, of_request: bool = False) -> Move:
     def copy(origin: Message, built: Message) -> None:
         if (value := read_path(origin, source, needs_validation=of_request)) is None:
-            raise ValueError(f"{field_name(source[-1])} has no value, but it is the whole message")
+            raise UnreadableFieldError(f"{field_name(source[-1])} has no value, but it is the whole message")
         built.CopyFrom(value)
 
     return copy
@@ -311,7 +319,7 @@ def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> P
         try:
             copy(item, built)
         except ValueError as error:  # An item that may be None is in a box, whose name the user does not know.
-            raise ValueError(f"{listed}[{index}]: {error}") from error
+            raise UnreadableFieldError(f"{listed}[{index}]: {_describe(error)}") from None
 
     return put
 

@@ -87,6 +87,7 @@ def _named(given: Message, path: str, fields: Sequence[FieldDescriptor]) -> str:
         found = getattr(found, field.name)
     name = str(found)
     if not PARTICIPANT_NAME.fullmatch(name):
-        reason = f"invalid participant name {quote(name)}: expected {PARTICIPANT_NAME.pattern}"
+        shown = "" if any(field.GetOptions().debug_redact for field in fields) else f" {quote(name)}"
+        reason = f"invalid participant name{shown}: expected {PARTICIPANT_NAME.pattern}"
         raise PayloadError(reason, path=f"input.{path}")
     return name

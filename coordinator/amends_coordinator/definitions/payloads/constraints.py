@@ -69,12 +69,15 @@ def _check_message(value: Any, type_name: str, rule: PayloadValue) -> None:
     try:
         if type_name == "google.protobuf.Value" and rule.format == PayloadValue.FORMAT_JSON:
             read_json(value)
-        elif type_name == Timestamp.DESCRIPTOR.full_name:
+    except AttributeError as error:
+        raise ValueError(f"the value is not a valid {type_name}") from error
+    try:
+        if type_name == Timestamp.DESCRIPTOR.full_name:
             Timestamp.FromString(value.SerializeToString()).ToDatetime(UTC)
         elif type_name == Duration.DESCRIPTOR.full_name:
             Duration.FromString(value.SerializeToString()).ToTimedelta()
-    except (OverflowError, AttributeError) as error:
-        raise ValueError(f"the value is not a valid {type_name}") from error
+    except (OverflowError, AttributeError, ValueError):  # protobuf's text quotes the seconds
+        raise ValueError(f"the value is not a valid {type_name}") from None
 
 
 @lru_cache(maxsize=1024)

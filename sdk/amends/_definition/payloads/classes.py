@@ -10,6 +10,7 @@ from types import FunctionType, MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 
 from amends._definition.payloads.code_analysis import Effects, effects_of, is_application_class
+from amends._definition.payloads.validator_errors import without_values
 from amends._payload_rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField, PayloadForm
@@ -112,10 +113,16 @@ class PayloadClass:
         """Build an object from all its fields, without running a validator."""
         return self.validate(values)
 
-    def describe(self, error: Exception) -> str:
-        """Describe a validator's exception."""
+    def describe(self, error: Exception, sensitive: Collection[str] = ()) -> str:
+        """Describe a validator's exception. The text quotes no value of the `sensitive` fields."""
+        if self._validates_any(sensitive):
+            return f"invalid {self.cls.__name__}: {without_values(error)}"
         detail = error if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
         return f"invalid {self.cls.__name__}: {detail}"
+
+    def _validates_any(self, names: Collection[str]) -> bool:
+        """Whether the user's code may read one of these fields while it builds an object."""
+        return any(each.validator for each in self.fields if each.name in names)
 
     def add_hook(self, hook: object, *, opaque: bool = False) -> None:
         """Record what a validator of the whole object does with each field."""

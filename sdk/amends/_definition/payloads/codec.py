@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
@@ -13,23 +14,27 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
+from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads.classes import CHANGES, Declared, PayloadClass, Values
 from amends._definition.payloads.code_analysis import digest_of, is_application_class
 from amends._definition.payloads.value_types import attributes_in, attributes_text
 from amends._payload_marks import add_marks, has_undeclared_field, marks_of
-from amends._payload_rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence
+from amends._payload_rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence, holds_marked
 from amends.errors import UnreadablePayloadError, WrongMessageError
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from amends._definition.payloads.value_types import ValueType
 
 VALUE_ERRORS = (TypeError, ValueError, ArithmeticError, DecodeError)
 _VALIDATOR_ERRORS = (TypeError, ValueError, ArithmeticError, AssertionError, LookupError, AttributeError)
 SETS = (set, frozenset)
+
+_in_sensitive_field = ContextVar("amends_in_sensitive_field", default=False)
+"""Set while a sensitive field is converted. Every field of a class inside it is then sensitive too."""
 
 
 class Reading(Enum):
@@ -103,24 +108,33 @@ class FieldCodec:
         if self.rule.nullable and value.__class__ is NoneType:
             return None
         if self.container is None:
-            return self.item.checked(value)
+            return self._convert(self.item.checked, value)
         accepted: tuple[type, ...] = (dict,) if self.key else SETS if self.container in SETS else (list, tuple)
         if not issubclass(value.__class__, accepted):
             raise TypeError(f"expected {self.container.__name__}, got {type(value).__name__}")
         if self.key:
-            return {self.key.checked(key): self.item.checked(item) for key, item in value.items()}
-        items = [self.item.checked(item) for item in value]
+            return {self.key.checked(key): self._convert(self.item.checked, item) for key, item in value.items()}
+        items = [self._convert(self.item.checked, item) for item in value]
         return sorted(items, key=_sort_key) if self.container in SETS else items
 
     def decode(self, stored: Any, reading: Reading, holder: Holder) -> object:
         item = self.item
 
         def one(value: Any) -> object:
-            return item.decode(value, reading, holder) if isinstance(item, Codec) else item.decode(value)
+            return self._convert(item.decode, value, reading, holder) if isinstance(item, Codec) else item.decode(value)
 
         if self.key:
             return {self.key.decode(key): one(stored[key]) for key in sorted(stored)}
         return self.container(map(one, stored)) if self.container else one(stored)
+
+    def _convert(self, convert: Callable[..., Any], *arguments: object) -> Any:
+        if not self.declared.redacted:
+            return convert(*arguments)
+        token = _in_sensitive_field.set(True)
+        try:
+            return convert(*arguments)
+        finally:
+            _in_sensitive_field.reset(token)
 
 
 class Codec:
@@ -182,6 +196,13 @@ class Codec:
         return any(
             each.declared.redacted or each.item.secret or (isinstance(each.item, Codec) and each.item.holds_secrets)
             for each in self.fields.values()
+        )
+
+    @cached_property
+    def _sensitive_fields(self) -> frozenset[str]:
+        """The fields that are marked, or hold a class or a protobuf message that has a marked field."""
+        return frozenset(
+            each.name for each in descriptor_of(self.message).fields if each.name in self.fields and holds_marked(each)
         )
 
     def checked(self, instance: object) -> Message:
@@ -272,7 +293,9 @@ class Codec:
                 isinstance(error, _VALIDATOR_ERRORS) or "Validation" in kind.__name__ or is_application_class(kind)
             ):
                 raise  # A library could not reach something, so the call is retried.
-            raise UnreadablePayloadError(self.kind.describe(error)) from error
+            sensitive = self.fields.keys() if _in_sensitive_field.get() else self._sensitive_fields
+            # A logged traceback would print the cause.
+            raise UnreadablePayloadError(self.kind.describe(error, sensitive)) from (None if sensitive else error)
 
     def _apply_own_rules(self, message: Message, marks: PayloadMarks, values: Values) -> Values:
         """Validate what a class with other rules has built. Update `values`, and return the object's attributes.
@@ -398,7 +421,7 @@ class Codec:
         if not self.changed_fields:
             return
         again, _ = self.encode_fields(
-            self.kind.values(self.kind.validate(self._decode_fields(message, marks, Reading.RESULT)))
+            self.kind.values(self._validate(self._decode_fields(message, marks, Reading.RESULT)))
         )
         for name in self.changed_fields:
             if getattr(again, name) != getattr(message, name):

@@ -27,12 +27,15 @@ from amends._definition.payloads.classes import (
     mutable_classes,
 )
 from amends._definition.payloads.code_analysis import only_checks, varies
+from amends._definition.payloads.validator_errors import HIDDEN, without_values
 from amends._definition.payloads.value_types import BUILTIN, JSON, ValueType
 from amends._payload_rules import MODEL, TRANSFORMS
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
+
+    from pydantic_core import ErrorDetails
 
 _BOUNDS = ("gt", "ge", "lt", "le")
 LENGTHS = ("min_length", "max_length")
@@ -60,20 +63,49 @@ _DATES: Mapping[object, type] = {
     pydantic.PastDatetime: datetime,
     pydantic.FutureDatetime: datetime,
 }
+_DECLARED_CONTEXT = frozenset({
+    *_BOUNDS, *LENGTHS, "multiple_of", "pattern", "max_digits", "decimal_places", "whole_digits", "expected",
+    "expected_version", "expected_schemes", "field_type", "actual_length", "class", "class_name",
+})  # fmt: skip
+"""The parts of Pydantic's messages that come from the class and not from the input."""
+
+
+def without_input(problem: ErrorDetails) -> str:
+    """Return the message of one validation error, unless it may quote the input."""
+    context = problem.get("ctx", {})
+    if isinstance(cause := context.get("error"), BaseException):
+        return without_values(cause)
+    is_built_in = "url" in problem  # a `PydanticCustomError` has no page in Pydantic's manual
+    return problem["msg"] if is_built_in and context.keys() <= _DECLARED_CONTEXT else f"{problem['type']} ({HIDDEN})"
+
+
+def _reads_others(validator: Any) -> bool:
+    """Whether a field's validator takes more than the value, such as the `info` that holds the earlier fields."""
+    try:
+        return len(inspect.signature(validator).parameters) > 1
+    except (TypeError, ValueError):
+        return False
 
 
 class _Pydantic(PayloadClass):
     """What models and dataclasses share."""
 
-    def describe(self, error: Exception) -> str:
-        """Pydantic's own text quotes the input, which may be secret."""
+    def describe(self, error: Exception, sensitive: Collection[str] = ()) -> str:
+        """Pydantic's own text quotes the input, and so do some of its messages."""
         if not isinstance(error, pydantic.ValidationError):
-            return super().describe(error)
-        names = {each.alias: each.name for each in self.fields if each.alias}
+            # It may come from the validator of a nested class, which Pydantic runs too.
+            return f"invalid {self.cls.__name__}: {without_values(error)}" if sensitive else super().describe(error)
+        fields = {name: each for each in self.fields for name in (each.name, *each.aliases)}
         problems: list[str] = []
         for each in error.errors():
-            field = "".join(f".{names.get(str(part), part)}" for part in each["loc"][:1])
-            problems.append(f"invalid {self.cls.__name__}{field}: {each['msg']}")
+            field = fields.get(str(each["loc"][0])) if each["loc"] else None
+            if field is None:
+                is_hidden = self._validates_any(sensitive)
+                place = "" if is_hidden else "".join(f".{part}" for part in each["loc"][:1])
+            else:
+                is_hidden = field.name in sensitive or (bool(sensitive) and any(map(_reads_others, field.functions)))
+                place = f".{field.name}"
+            problems.append(f"invalid {self.cls.__name__}{place}: {without_input(each) if is_hidden else each['msg']}")
         return "; ".join(problems)
 
     def _add_validators(self) -> None:

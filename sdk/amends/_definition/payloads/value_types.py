@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
+from functools import partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 from uuid import UUID
@@ -23,6 +24,8 @@ from amends.v1.annotations_pb2 import PayloadValue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+
+_LONE_SURROGATE = "the text has a lone surrogate, which UTF-8 cannot hold"
 
 
 def _unchanged(value: object) -> object:
@@ -61,7 +64,7 @@ def _text(value: str) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise ValueError("the text has a lone surrogate, which UTF-8 cannot hold") from None
+        raise ValueError(_LONE_SURROGATE) from None
     return value
 
 
@@ -87,8 +90,16 @@ def _timestamp(value: datetime) -> Timestamp:
 
 def _duration(value: timedelta) -> Duration:
     message = Duration()
-    message.FromTimedelta(value)
+    _in_range(message.FromTimedelta, value)
     return message
+
+
+def _in_range(convert: Callable[..., Any], *arguments: object) -> Any:
+    """Convert a time or a duration. The errors of protobuf quote the seconds, and the field may be sensitive."""
+    try:
+        return convert(*arguments)
+    except (ValueError, OverflowError):
+        raise ValueError("the value is out of range") from None
 
 
 def _time(value: time) -> str:
@@ -99,7 +110,10 @@ def _time(value: time) -> str:
 
 def _json(value: object) -> Value:
     message = Value()
-    write_json(message, value)
+    try:
+        write_json(message, value)
+    except UnicodeEncodeError:
+        raise ValueError(_LONE_SURROGATE) from None
     return message
 
 
@@ -122,8 +136,12 @@ BUILTIN = {
         _formatted(UUID, str, PayloadValue.FORMAT_UUID),
         _formatted(date, date.isoformat, PayloadValue.FORMAT_DATE),
         replace(_formatted(time, _time, PayloadValue.FORMAT_TIME), needs_marks=True),
-        ValueType("datetime", (datetime,), Field.TYPE_MESSAGE, _timestamp, lambda at: at.ToDatetime(UTC), Timestamp),
-        ValueType("timedelta", (timedelta,), Field.TYPE_MESSAGE, _duration, Duration.ToTimedelta, Duration),
+        ValueType(
+            "datetime", (datetime,), Field.TYPE_MESSAGE, _timestamp, lambda at: _in_range(at.ToDatetime, UTC), Timestamp
+        ),
+        ValueType(
+            "timedelta", (timedelta,), Field.TYPE_MESSAGE, _duration, partial(_in_range, Duration.ToTimedelta), Duration
+        ),
     )
 }
 JSON = ValueType(
