@@ -76,6 +76,7 @@ nav:
       - guides/containers.md
       - guides/high-availability.md
       - guides/security.md
+      - guides/teams.md
       - guides/encryption.md
       - guides/production.md
   - Operate:

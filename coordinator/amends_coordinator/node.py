@@ -83,7 +83,9 @@ class Coordinator:
         catalog = Catalog(ledger_name=settings.ledger_name)
         lease_us = round(settings.participant_lease_s * _MICROS)
         new_registry = Registry if embedding is None else partial(EmbeddedRegistry, embedding.participant)
-        self._registry = new_registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us)
+        self._registry = new_registry(
+            ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=security.rules.grants
+        )
         secrets = Secrets(settings.secrets_dir)
         self._capacity = SharedCapacity(ledger, node=self.node, clock=clock, holds_lease=self._holds_lease)
         self._participants = UnaryParticipants(

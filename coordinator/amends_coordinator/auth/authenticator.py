@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from amends._tls import TOKEN_LIMIT_BYTES, WatchedFiles
 from amends_coordinator.auth.errors import UnauthenticatedError
+from amends_coordinator.auth.grants import Grants
 from amends_coordinator.auth.principals import AuthFile, Principal
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ class Authenticator:
     def __init__(self, auth_file: str, jwts: JwtVerifier | None = None) -> None:
         self._file = WatchedFiles((auth_file,), partial(AuthFile, auth_file))
         self._jwts = jwts
+        self.grants = Grants(self._file.get)
 
     async def by_header(self, values: Sequence[str]) -> Principal:
         """Authenticate the values of the `authorization` header."""

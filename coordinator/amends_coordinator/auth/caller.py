@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from amends_coordinator.auth.limits import Limits, Usage
 from amends_coordinator.auth.principals import Principal, Role
+
+if TYPE_CHECKING:
+    from amends_coordinator.auth.audit import CallAudit
+    from amends_coordinator.auth.grants import Grants
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,12 +22,28 @@ class Caller:
         principal: None if authentication is off.
         masked: Responses must hide `debug_redact` fields.
         awaits_results: The RPC returns results to the program that runs a saga, as opposed to inspecting it.
+        grants: None if authentication is off.
+        audit: None if authentication is off.
     """
 
     usage: Usage
     principal: Principal | None = None
     masked: bool = False
     awaits_results: bool = False
+    grants: Grants | None = None
+    audit: CallAudit | None = None
+
+    def require_saga_id(self, saga_id: str) -> None:
+        """Refuse to create a saga under an id that the auth file reserves for other principals."""
+        principal, grants = self.principal, self.grants
+        if saga_id and principal and grants and grants.reserves_saga_id(saga_id) and not principal.is_operator:
+            principal.require("saga_ids", saga_id)
+
+    async def audit_results(self, saga_id: str, definition: str, *, is_new: bool = False) -> None:
+        """Record that an operator receives the unmasked results of a saga, unless it has started that saga."""
+        principal = self.principal
+        if principal and self.audit and principal.is_operator and not principal.is_granted("definitions", definition):
+            await self.audit.results(saga_id, is_own=is_new)
 
     def receives_results_of(self, definition: str) -> bool:
         """Return whether the response may hold a saga's unmasked results, because the caller may start that saga."""

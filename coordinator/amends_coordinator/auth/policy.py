@@ -11,10 +11,13 @@ from amends.v1.saga_definition_pb2 import Call
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.principals import Role
 from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.definitions.client_driven import EFFECT_METHOD
+from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.fields import is_map
+from amends_coordinator.ports.ledger.defaults import OPERATOR
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from amends_coordinator.auth.principals import Principal
     from amends_coordinator.core.model.plan import Plan
@@ -50,8 +53,40 @@ def require_start(principal: Principal | None, definition: str) -> None:
 def require_plan(principal: Principal | None, plan: Plan) -> None:
     """Authorize the calls of a resolved plan. Method annotations can add calls that the request did not name."""
     if principal is not None and Role.OPERATOR not in principal.roles:
-        for call in plan.calls():
-            principal.require("calls", call.method.partition("/")[0])
+        for service in sorted(_services(plan)):
+            principal.require("calls", service)
+
+
+def require_participants(
+    principal: Principal | None,
+    plan: Plan,
+    names: Iterable[str],
+    possible_services: Callable[[str, Iterable[str]], frozenset[str] | None],
+) -> None:
+    """Refuse a named participant that has nothing to do with the plan or the principal: it is another team's."""
+    if principal is None or principal.is_operator:
+        return
+    for name in sorted(set(filter(None, names))):
+        wanted = _services(plan)
+        found = possible_services(name, wanted)
+        if not (found is None or found & wanted or any(principal.is_granted("calls", each) for each in found)):
+            raise PermissionDeniedError(f"participant {quote(name)} serves no service that {principal.name} may call")
+
+
+def may_replace_default(principal: Principal, owner: str, plan: Plan) -> bool:
+    """Whether an initiator may replace a default version: its own, or another initiator's that it could register."""
+    if owner in (principal.name, OPERATOR):
+        return owner == principal.name
+    return has_calls(principal) and all(principal.is_granted("calls", service) for service in _services(plan))
+
+
+def has_calls(principal: Principal) -> bool:
+    """Whether a principal may register steps of its own."""
+    return any(entry.calls for entry in principal.entries)
+
+
+def _services(plan: Plan) -> frozenset[str]:
+    return frozenset(call.method.partition("/")[0] for call in plan.calls() if call.method != EFFECT_METHOD)
 
 
 def require_calls(principal: Principal, request: Message) -> None:
@@ -162,6 +197,12 @@ _BY_SERVICE = {
 POLICIES: Mapping[str, Policy] = {
     f"{service}/{method}": policy for service, methods in _BY_SERVICE.items() for method, policy in methods.items()
 }
+
+WITHOUT_PAYLOADS = frozenset({
+    "RegisterParticipant", "DeregisterParticipant", "ListParticipants", "PlaceHold", "ReleaseHold",
+    "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetCaller", "ServerReflectionInfo",
+})  # fmt: skip
+"""The methods that have nothing to reveal. Any other gets an audit entry when an operator asks it to."""
 
 
 def policy_for(principal: Principal, method: str) -> Policy:

@@ -33,10 +33,11 @@ class Role(StrEnum):
     PARTICIPANT = "participant"
 
 
-Grant = Literal["definitions", "calls", "participants", "serves"]
+Grant = Literal["definitions", "calls", "saga_ids", "participants", "serves"]
 GRANT_ROLES: Mapping[Grant, Role] = {
     "definitions": Role.INITIATOR,
     "calls": Role.INITIATOR,
+    "saga_ids": Role.INITIATOR,
     "participants": Role.PARTICIPANT,
     "serves": Role.PARTICIPANT,
 }
@@ -59,6 +60,7 @@ class Entry(BaseModel):
     roles: Annotated[frozenset[Role], BeforeValidator(_as_list)]
     definitions: Names = ()
     calls: Names = ()
+    saga_ids: Names = ()
     participants: Names = ()
     serves: Names = ()
     token_sha256: str = Field(default="", pattern=r"^[0-9A-Fa-f]{64}$")
@@ -71,6 +73,9 @@ class Entry(BaseModel):
         """A time without an offset is UTC."""
         return self.expires is not None and self.expires.replace(tzinfo=self.expires.tzinfo or UTC).timestamp() <= now_s
 
+    def grants(self, grant: Grant, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in getattr(self, grant))
+
     @model_validator(mode="after")
     def _check(self) -> Self:
         if not (self.token_sha256 or self.certificates or self.jwt_subjects or self.jwt_groups):
@@ -78,7 +83,7 @@ class Entry(BaseModel):
         for grant, role in GRANT_ROLES.items():
             if getattr(self, grant) and role not in self.roles:
                 raise ValueError(f"`{grant}` needs the {role} role")
-            if role in self.roles and grant != "calls" and not getattr(self, grant):
+            if role in self.roles and grant not in ("calls", "saga_ids") and not getattr(self, grant):
                 raise ValueError(f"the {role} role needs `{grant}`: a list of names, or '*' for all")
         if any("/" in service for service in (*self.calls, *self.serves)):
             raise ValueError("`calls` and `serves` take services, such as shop.v1.Payments, not methods")
@@ -96,8 +101,12 @@ class Principal:
     def roles(self) -> frozenset[Role]:
         return frozenset(role for entry in self.entries for role in entry.roles)
 
+    @property
+    def is_operator(self) -> bool:
+        return Role.OPERATOR in self.roles
+
     def is_granted(self, grant: Grant, name: str) -> bool:
-        return any(fnmatchcase(name, pattern) for entry in self.entries for pattern in getattr(entry, grant))
+        return any(entry.grants(grant, name) for entry in self.entries)
 
     def require(self, grant: Grant, name: str) -> None:
         """Raise `PermissionDeniedError` unless the grant covers `name`."""
@@ -122,6 +131,7 @@ class AuthFile:
         except ValueError as error:
             raise CredentialsError(f"{path} is not valid TOML: {error}") from None
         self._by_hash = {entry.token_sha256.lower(): entry for entry in self.entries if entry.token_sha256}
+        self.with_saga_ids = [entry for entry in self.entries if entry.saga_ids]
         if len(self._by_hash) < sum(bool(entry.token_sha256) for entry in self.entries):
             raise CredentialsError(f"{path}: two principals have the same token_sha256")
 

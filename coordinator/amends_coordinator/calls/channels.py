@@ -12,6 +12,7 @@ import math
 import time
 from collections import OrderedDict
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import grpc.aio
@@ -38,10 +39,11 @@ TRAILERS_LIMIT_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Connection:
-    """A channel and the extra headers for its calls. The headers may contain a token."""
+    """A channel and the extra headers for its calls. The headers may contain a token. `call_count` is in flight."""
 
     channel: grpc.aio.Channel
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    call_count: int = 0
     _streams: CallStreams | None = None
     _connect_error: str = ""
     _diagnosed_s: float = -math.inf
@@ -209,9 +211,15 @@ class Channels:
         return connection
 
     def _close_oldest(self) -> None:
-        """Bound the cache, so that channels to former addresses do not accumulate."""
-        if len(self._connections) > MAX_CHANNELS:
-            _, oldest = self._connections.popitem(last=False)
+        """Bound the cache, so that channels to former addresses do not accumulate.
+
+        A channel with calls stays. Otherwise a participant with many addresses could cancel the calls of the others.
+        """
+        if len(self._connections) <= MAX_CHANNELS:
+            return
+        older = islice(self._connections.items(), len(self._connections) - 1)
+        if idle := next(((key, each) for key, each in older if not each.call_count), None):
+            oldest = self._connections.pop(idle[0])
             task = asyncio.create_task(oldest.close(), name="close the least recently used channel")
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)

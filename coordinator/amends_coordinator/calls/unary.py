@@ -95,6 +95,7 @@ class UnaryParticipants:
                 reached = self._channels.ready_now(instances) is not None
                 return _full(instances) if reached else await self._not_reached(service, instances)
             latest_time = _extended_deadline(request, max(0, self._clock.now() - queued_time))
+        slot.connection.call_count += 1
         try:
             timeout_us = min(request.timeout_us, latest_time - self._clock.now())
             if timeout_us < MIN_TIMEOUT_US:
@@ -113,6 +114,7 @@ class UnaryParticipants:
                 instances=_short_ids(receivers),
             )
         finally:
+            slot.connection.call_count -= 1
             self._capacity.release(slot.instance)
         if answer.exception and self._on_exception is not None:
             self._on_exception(request, answer.exception)

@@ -45,7 +45,11 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.bindings.sizes import TemplateSize
+    from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes
     from amends_coordinator.definitions.protobuf.schema import Schema
+
+EFFECT_METHOD = "amends.Effect/Perform"
+"""Stands in for the action of an effect, which the client performs itself."""
 
 _LITERALS = {ACTION: "request", Direction.COMPENSATION: "compensation_request", Direction.LOOKUP: "lookup_request"}
 """The attribute of `AddedStep` that holds each call's literals."""
@@ -91,7 +95,7 @@ class RequestedSteps:
             literals.value = value
         return self._role.encode() + shape
 
-    def template(self, descriptors: FileDescriptorSet, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
+    def template(self, descriptors: FileDescriptorSet, announced: AnnouncedTypes) -> pb.SagaDefinition:
         """Resolve the template, or raise `InvalidDefinitionError` with the field paths of the request."""
         definition = copy.deepcopy(self._definition)
         definition.descriptors.CopyFrom(descriptors)
@@ -140,7 +144,7 @@ def canonical_request(
     return message.SerializePartialToString(deterministic=True)
 
 
-def _resolve_effect(definition: pb.SagaDefinition, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
+def _resolve_effect(definition: pb.SagaDefinition, announced: AnnouncedTypes) -> pb.SagaDefinition:
     """Validate an effect's compensation. A definition needs an action, so a placeholder method stands in."""
     empty = f".{Empty.DESCRIPTOR.full_name}"
     file = definition.descriptors.file.add(
@@ -148,7 +152,7 @@ def _resolve_effect(definition: pb.SagaDefinition, announced: Sequence[FileDescr
     )
     file.service.add(name="Effect").method.add(name="Perform", input_type=empty, output_type=empty)
     step = definition.steps[0]
-    step.action.method, step.action.guarantee = "amends.Effect/Perform", annotations_pb2.GUARANTEE_NONE
+    step.action.method, step.action.guarantee = EFFECT_METHOD, annotations_pb2.GUARANTEE_NONE
     return resolve(definition, announced=announced, templates_used=step.compensation.by_key)
 
 

@@ -19,10 +19,12 @@ from cachetools import LRUCache
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
+from amends._metadata import SAGA_ID
+from amends_coordinator.auth.audit import AuditLog, CallAudit
 from amends_coordinator.auth.caller import Caller, current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError, UnauthenticatedError
 from amends_coordinator.auth.limits import Limits, UsageTable
-from amends_coordinator.auth.policy import policy_for, require_calls
+from amends_coordinator.auth.policy import WITHOUT_PAYLOADS, policy_for, require_calls
 from amends_coordinator.auth.principals import Role
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
@@ -37,9 +39,11 @@ if TYPE_CHECKING:
 
     from amends_coordinator.auth.addresses import AllowList
     from amends_coordinator.auth.authenticator import Authenticator
+    from amends_coordinator.auth.grants import Grants
     from amends_coordinator.auth.policy import Policy
     from amends_coordinator.auth.principals import Principal
     from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
+    from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.engine import ClientSagas
     from amends_coordinator.ports.ledger import Ledger
 
@@ -48,6 +52,7 @@ _log = get_logger("amends.auth")
 REVEAL_KEY = "amends-reveal"
 RECHECK_INTERVAL_S = 1.0
 REGISTER_PARTICIPANT = "amends.v1.RegistryService/RegisterParticipant"
+_SUBJECT_FIELDS = ("saga_id", "dead_letter_id", "definition_name", "name", "version")
 
 _HANDLER_KINDS: dict[str, Callable[..., grpc.RpcMethodHandler[Any, Any]]] = {
     "unary_unary": grpc.unary_unary_rpc_method_handler,
@@ -65,11 +70,18 @@ class AccessRules:
     allow_list: AllowList | None = None
     limits: Limits = field(default_factory=Limits)
 
+    @property
+    def grants(self) -> Grants | None:
+        return None if self.authenticator is None else self.authenticator.grants
+
 
 class AccessControl:
     """Applies the rules to the calls of one incarnation."""
 
-    def __init__(self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, sagas: ClientSagas) -> None:
+    def __init__(
+        self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, sagas: ClientSagas, clock: Clock
+    ) -> None:
+        self._audit = AuditLog(ledger, clock)
         self._rules, self._ledger, self._boundary, self._sagas = rules, ledger, boundary, sagas
         self._enabled = rules != AccessRules()
         self._usage = UsageTable(rules.limits)
@@ -111,8 +123,18 @@ class AccessControl:
             policy = policy_for(principal, method)
             if policy.roles.isdisjoint(principal.roles):
                 await self._check_grants(principal, policy, _parse(method, data))
-            masked = not _reveals(principal, method, data, context)
-            caller = Caller(usage=usage, principal=principal, masked=masked, awaits_results=policy.results)
+            audit = CallAudit(self._audit, method.partition("/")[2], principal.name)
+            caller = Caller(
+                usage=usage,
+                principal=principal,
+                masked=not await _reveals(principal, audit, method, data, context),
+                awaits_results=policy.results,
+                grants=self._rules.grants,
+                audit=audit,
+            )
+            if policy.results and policy.scoped and not policy.creates and principal.is_operator:
+                saga_id = _parse(method, data).saga_id  # The handlers of starts know whether the saga is new.
+                await caller.audit_results(saga_id, await self._definition_of(saga_id))
         if method == REGISTER_PARTICIPANT and self._rules.allow_list is not None:
             address = _parse(method, data).instance.address
             if address and not self._rules.allow_list.allows(address):
@@ -177,12 +199,16 @@ async def _write_all(responses: Any, context: Context) -> object:
     return None
 
 
-def _reveals(principal: Principal, method: str, data: object, context: Context) -> bool:
+async def _reveals(principal: Principal, audit: CallAudit, method: str, data: object, context: Context) -> bool:
     if not any(value.lower() in {"true", "1"} for value in _header(context, REVEAL_KEY)):
         return False
     if Role.OPERATOR not in principal.roles:
         raise PermissionDeniedError(f"{principal.name} needs the operator role to reveal redacted fields")
-    saga_id = getattr(_parse(method, data), "saga_id", "") if isinstance(data, bytes | bytearray) else ""
+    request = _parse(method, data) if isinstance(data, bytes | bytearray) else None
+    saga_id = getattr(request, "saga_id", "")
+    if audit.verb not in WITHOUT_PAYLOADS:
+        asked = {name: value[:256] for name in _SUBJECT_FIELDS if (value := getattr(request, name, ""))}
+        await audit.reveal(saga_id if SAGA_ID.fullmatch(saga_id) else "", request=asked)
     _log.info("redacted fields revealed", principal=principal.name, method=method, saga=quote(saga_id))
     return True
 

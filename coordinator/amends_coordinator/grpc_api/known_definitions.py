@@ -15,6 +15,7 @@ from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.engine.commands import ShieldedTasks
 from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
+from amends_coordinator.ports.ledger.defaults import ANONYMOUS, Registrant
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -78,14 +79,16 @@ class KnownDefinitions:
         except DescriptorError as error:
             raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
 
-    async def register(self, definition: StoredDefinition, *, make_default: bool) -> StoredDefinition:
+    async def register(
+        self, definition: StoredDefinition, *, make_default: bool, registrant: Registrant = ANONYMOUS
+    ) -> StoredDefinition:
         """Store a definition as `Ledger.put_definition` does, unless `check_plan` raises."""
         if self._check_plan is not None:
             self._check_plan(self.compiled(definition).plan)
 
         async def store() -> StoredDefinition:
             try:
-                return await self._ledger.put_definition(definition, make_default=make_default)
+                return await self._ledger.put_definition(definition, make_default=make_default, registrant=registrant)
             finally:  # A write that reports an error may still have committed.
                 self._generation += 1
                 self._cache.pop((definition.name, ""), None)

@@ -124,7 +124,9 @@ class Api:
         self.tracker = RequestTracker()
         boundary = RequestBoundary(self.tracker, telemetry, large_requests=RequestBudget(settings.max_running_bytes))
         self.boundary = boundary
-        self.access = AccessControl(settings.access, ledger=ledger, boundary=boundary, sagas=runner.clients)
+        self.access = AccessControl(
+            settings.access, ledger=ledger, boundary=boundary, sagas=runner.clients, clock=clock
+        )
         handlers = all_handlers(
             tracker=self.tracker,
             admit=self.access.admit_batched,
@@ -310,6 +312,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
     definitions = KnownDefinitions(ledger=ledger, catalog=catalog, check_plan=registry.check_plan)
     starts = StartHandler(
+        registry=registry,
         propagators=propagators,
         runner=runner,
         ledger=ledger,

@@ -718,7 +718,7 @@ class AuditEntry(_message.Message):
     audit_entry_id: _builtins.str
     """The entry's id."""
     saga_id: _builtins.str
-    """The saga's id. Empty for `PlaceHold` and `ReleaseHold`."""
+    """The saga's id. Empty unless the entry is about one saga."""
     verb: _builtins.str
     """The method called, for example "RetryDeadLetter"."""
     actor: _builtins.str

@@ -34,7 +34,8 @@ class RegisterSagaDefinitionRequest(_message.Message):
     MAKE_DEFAULT_FIELD_NUMBER: _builtins.int
     make_default: _builtins.bool
     """Makes this version the default even if it is already stored, for example to roll back. A version that was not
-    stored before always becomes the default.
+    stored before becomes the default anyway. An initiator cannot replace the default of an operator or of another
+    team: its version is then only stored, and setting this field fails with PERMISSION_DENIED.
     """
     @_builtins.property
     def definition(self) -> _saga_definition_pb2.SagaDefinition:

@@ -7,7 +7,9 @@ from dataclasses import replace
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.ports.ledger import InstanceRow, Ledger, ParticipantRow
-from tests.support.ledger.sagas import DEFINITION, after
+from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
+from tests.support.ledger.commands import entry
+from tests.support.ledger.sagas import DEFINITION, after, new, saga
 
 SHOP = ParticipantRow(
     name="shop",
@@ -130,3 +132,37 @@ async def test_a_participant_is_removed_with_its_instances(ledger: Ledger) -> No
     await ledger.remove_participant("shop")
     participants, instances = await ledger.participants()
     assert (list(participants), list(instances)) == ([bank], [replace(FIRST, participant="bank")])
+
+
+async def audit_log(ledger):
+    return (await ledger.list_audit_entries(None, limit=99, before=None)).entries[::-1]
+
+
+async def test_default_version_of_an_operator_stays(ledger: Ledger) -> None:
+    def registrant(owner, number, **options):
+        return Registrant(owner=owner, audit=replace(entry("", number), saga_id=None), **options)
+
+    second, third = replace(DEFINITION, version="2"), replace(DEFINITION, version="3")
+    assert await ledger.default_version("missing") is None
+    await ledger.put_definition(second, registrant=registrant("web", 1, may_replace=False))
+    assert await ledger.default_version("order") == (DEFINITION.version, "")
+    await ledger.put_definition(second, registrant=registrant("shop", 2))
+    assert await ledger.default_version("order") == ("2", "shop")
+    for _ in range(2):  # a resend
+        await ledger.put_definition(second, make_default=True, registrant=registrant(OPERATOR, 3))
+    await ledger.put_definition(third, make_default=True, registrant=registrant("shop", 4))
+    assert await ledger.default_version("order") == ("2", OPERATOR)
+    assert (await ledger.get_definition("order", None)).version == "2"
+    assert ['"made_default": true' in each.details for each in await audit_log(ledger)] == [False, True, True, False]
+
+
+async def test_registrations_and_disclosures_are_audited_once(ledger: Ledger) -> None:
+    await ledger.start(new(saga("s1")))
+    general = [replace(entry("", number), saga_id=None) for number in range(1, 5)]
+    for _ in range(2):
+        await ledger.put_participant(SHOP, FIRST, general[0])
+        await ledger.remove_instance("shop", "a", general[1])
+        await ledger.remove_participant("shop", general[2])
+        for audit in (general[3], entry("s1", 5), entry("missing", 6)):
+            await ledger.put_audit(audit)
+    assert list(await audit_log(ledger)) == [*general, entry("s1", 5), replace(entry("missing", 6), saga_id=None)]

@@ -39,12 +39,12 @@ class CountingLedger(MemoryLedger):
         self.written = 0
         self.out_of_reach = False
 
-    async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None) -> None:
+    async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None, audit=None) -> None:
         """Count, then write."""
         if self.out_of_reach:
             raise LedgerUnavailableError("out of reach")
         self.written += 1
-        await super().put_participant(participant, instance)
+        await super().put_participant(participant, instance, audit)
 
 
 @dataclass

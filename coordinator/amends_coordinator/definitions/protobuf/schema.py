@@ -22,6 +22,8 @@ from amends_coordinator.definitions.errors import DescriptorError, did_you_mean,
 from amends_coordinator.definitions.protobuf.descriptors import add_file, canonical_file, closure, symbols_of
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from google.protobuf.descriptor import Descriptor, MethodDescriptor, ServiceDescriptor
 
 BUILTIN_FILES = {
@@ -44,10 +46,11 @@ BUILTIN_FILES = {
 class Schema:
     """Finds types and methods in readable descriptor sets. The first set with a file or symbol wins.
 
-    Lookups raise `DescriptorError` if the name is unknown or its file cannot be loaded.
+    Lookups raise `DescriptorError` if the name is unknown or its file cannot be loaded, and for an `unserved` method.
     """
 
-    def __init__(self, *sets: FileDescriptorSet) -> None:
+    def __init__(self, *sets: FileDescriptorSet, unserved: Callable[[str], bool] | None = None) -> None:
+        self._unserved = unserved
         self._files: dict[str, FileDescriptorProto] = {}
         self._file_of: dict[str, str] = {}
         self.pool = DescriptorPool()
@@ -71,6 +74,11 @@ class Schema:
         service_name, slash, name = full_name.partition("/")
         if not (service_name and slash and name) or "/" in name:
             raise DescriptorError(f"invalid method {quote(full_name)}; write it as {self._suggest_method(full_name)}")
+        if self._unserved is not None and self._unserved(full_name):
+            raise DescriptorError(
+                f"no participant that may serve {quote(full_name)} has registered it; start one, or send the file that"
+                " defines it"
+            )
         service = self.service(service_name)
         method = service.methods_by_name.get(name)
         if method is None:

@@ -4,6 +4,7 @@ A pool, like a reflection client, holds one file per name and one declaration pe
 several versions of a shared file, types that moved, and unrelated files with the same name. Therefore:
 
 * The first source to declare a symbol owns it. Later versions only add the fields, values and methods that it lacks.
+* A field is marked `debug_redact` if any version marks it.
 * New symbols join the file of the same name. If that file is unrelated or frozen, they get a prefixed file name.
 * protobuf checks every change. A file that cannot be loaded is left out.
 """
@@ -218,6 +219,10 @@ def _new_members(
 
 
 def _merge_fields(kept: DescriptorProto, other: DescriptorProto) -> None:
+    marked = {field.number for field in other.field if field.options.debug_redact}
+    for field in kept.field:
+        if field.number in marked:
+            field.options.debug_redact = True
     optional = [field for field in other.field if field.label != FieldDescriptorProto.LABEL_REQUIRED]
     new = _new_members(kept, kept.field, optional)
     if not new:

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
 from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
@@ -27,16 +25,19 @@ from amends_coordinator.definitions.errors import (
 )
 from amends_coordinator.definitions.protobuf.compatibility import clashing_classes
 from amends_coordinator.definitions.protobuf.descriptors import (
-    closure,
     file_digest,
     is_library_file,
     is_readable,
     readable_files,
-    symbols_of,
 )
 from amends_coordinator.definitions.protobuf.fields import is_repeated
-from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES, Schema
-from amends_coordinator.definitions.protobuf.type_index import TypeIndex, member_names
+from amends_coordinator.definitions.protobuf.participant_types import (
+    AnnouncedTypes,
+    ParticipantTypes,
+    with_standard_types,
+)
+from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.protobuf.type_index import TypeIndex
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
     LONG_BUDGET,
@@ -76,7 +77,7 @@ DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 def resolve(
     definition: pb.SagaDefinition,
     *,
-    announced: Sequence[FileDescriptorSet] = (),
+    announced: AnnouncedTypes = (),
     steps_required: bool = True,
     templates_used: bool = True,
 ) -> pb.SagaDefinition:
@@ -96,7 +97,7 @@ def resolve(
     resolved.ClearField("version")
     resolved.ClearField("create_time")
     violations = ViolationList()
-    schema = _schema_for(resolved, [readable_files(files) for files in (resolved.descriptors, *announced)], violations)
+    schema = _schema_for(resolved, announced, violations)
     check_files(resolved.descriptors, violations)
     check_unknown_fields(resolved, "", violations)
     if steps_required and not resolved.steps:
@@ -121,39 +122,30 @@ def version_of(resolved: pb.SagaDefinition) -> str:
     return digest.hexdigest()[:16]
 
 
-def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet], violations: ViolationList) -> Schema:
-    """Merge the definition's own files (the first set) with the participants' files that it uses.
+def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violations: ViolationList) -> Schema:
+    """Merge the definition's own files with the participants' files that it uses.
 
     Participants that the definition does not use stay out of the merge, so they cannot change its version.
     """
-    declared = {name: (files, file) for files in reversed(sets) for file in files.file for name in member_names(file)}
+    own = with_standard_types(readable_files(definition.descriptors).file)
+    types = ParticipantTypes(own, announced)
     steps = (*definition.steps, *definition.on_compensated)
-    wanted = [call.method for step in steps for call in (step.action, step.compensation, step.lookup)]
-    for step in steps:
-        service_name, _, name = step.action.method.partition("/")
-        if found := declared.get(f"{service_name}.{name}"):
-            for method in getattr(dict(symbols_of(found[1])).get(service_name), "method", ()):
-                if method.name == name:
-                    options = method.options.Extensions[annotations_pb2.step]
-                    wanted += (each for each in (options.compensation, options.lookup) if isinstance(each, str))
-    wanted += (definition.input_type, definition.output_type, *(step.signal.message_type for step in steps))
-    sources: list[list[FileDescriptorProto]] = []
-    provided: set[str] = set()
-    for name in dict.fromkeys(wanted):
-        # An input type from a shared file comes from a participant that the steps call, if one has it.
-        if name in provided:
-            continue
-        if (found := declared.get(name.replace("/", "."))) and found[0] is not sets[0]:
-            by_name = BUILTIN_FILES | {file.name: file for file in found[0].file}
-            with suppress(DescriptorError):  # `Schema` reports it where the definition uses the name.
-                sources.append([by_name[each] for each in closure([found[1].name], by_name)])
-                provided.update(symbol for file in sources[-1] for symbol, _ in symbols_of(file))
-    for name in clashing_classes(sets[0], sources):
+    methods = [call.method for step in steps for call in (step.action, step.compensation, step.lookup)]
+    annotated = [method for step in steps for method in types.annotated_methods(step.action.method)]
+    for method in dict.fromkeys((*methods, *annotated)):
+        types.add_method(method)
+    for name in (definition.input_type, definition.output_type, *(step.signal.message_type for step in steps)):
+        types.add_type(name)
+    parts = types.merged()
+    sources = [part.files.file for part in parts]
+    for name in clashing_classes(own, sources):
         violations.add(
             "descriptors", f"the participants have different classes named {name}; rename one, or its module"
         )
-    merged = FileDescriptorSet(file=TypeIndex(sets[0].file, *sources).files.values() if sources else ())
-    return Schema(sets[0], merged, *sets[1:])
+    for conflict in dict.fromkeys(types.conflicts(parts)):
+        violations.add("descriptors", f"{conflict}; make the types wire-compatible, or rename a package")
+    merged = FileDescriptorSet(file=TypeIndex(own.file, *sources).files.values() if sources else ())
+    return Schema(own, merged, *types.others(), unserved=types.unserved)
 
 
 class _Resolution:

@@ -11,6 +11,7 @@ from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import patience_us
 from amends_coordinator.engine.execution.quotas import queued_us, quota_name
+from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.engine.execution.responses import Route
 from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 from amends_coordinator.ports.participants import FULL
@@ -103,7 +104,9 @@ class Admission:
 
     def quota_name(self, request: CallRequest) -> str:
         names = self.reservation.names
-        return names[0] if len(names) == 1 else quota_name(request.participant, request.method)
+        if len(names) == 1:
+            return names[0]
+        return quota_name(request.participant, service_of(request.method), self._context.directory)
 
     def held(self, saga: Saga, request: CallRequest) -> Answer | None:
         """Return the result of an attempt that a hold or a lack of memory keeps back at no cost, or None."""

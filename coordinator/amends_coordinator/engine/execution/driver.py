@@ -298,7 +298,7 @@ class Driver:
 
     async def _append(self, decision: Decision) -> int:
         """Retry the write through an outage, so that a received answer is never lost."""
-        records, names = decision.records, pending_quota_names(decision.saga)
+        records, names = decision.records, pending_quota_names(decision.saga, self._context.directory)
         write = Write(
             saga=decision.saga,
             seen_version=self._version,
@@ -322,7 +322,7 @@ class Driver:
             raise SagaLostError(f"saga {current.saga.id} is driven by {current.owner or 'nobody'} now")
         self._saga, self._version = current.saga, current.version
         self._on_write(current)
-        self._reservation.move(pending_quota_names(self._saga), state_bytes(self._saga))
+        self._reservation.move(pending_quota_names(self._saga, self._context.directory), state_bytes(self._saga))
         self._cancel_closed_calls()
 
     def _cancel_closed_calls(self) -> None:

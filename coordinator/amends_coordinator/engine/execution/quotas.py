@@ -65,6 +65,9 @@ SECOND_QUEUE = " (until silent)"
 LARGE_QUOTA = " (large)"
 """Ends the name of a participant's quota for large sagas."""
 
+NOT_SERVING = " (not serving)"
+"""Ends the name of the quota for calls that name a participant without their service."""
+
 BYTES_PER_FREE_BYTE = 2
 
 IGNORED_GROWTH_BYTES = 16 << 10
@@ -331,14 +334,15 @@ class QuotaReservation:
 def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls, or of its first steps if it has not begun."""
     if saga.begun:
-        return pending_quota_names(saga)
+        return pending_quota_names(saga, directory)
     names = [_first_quota_name(saga, step, definition, directory) for step in saga.plan.first_steps]
     return tuple(dict.fromkeys(names))
 
 
-def pending_quota_names(saga: Saga) -> tuple[str, ...]:
+def pending_quota_names(saga: Saga, directory: Directory | None = None) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls."""
-    names = [participant or service for participant, service, _ in IndexedIntents.of(saga.intents).routes if service]
+    routes = IndexedIntents.of(saga.intents).routes
+    names = [quota_name(participant, service, directory) for participant, service, _ in routes if service]
     return tuple(dict.fromkeys(names) if len(names) > 1 else names)
 
 
@@ -359,9 +363,14 @@ def queued_us(stored: StoredSaga, now: Instant, uptime: UptimeTracker) -> dict[t
     return waits
 
 
-def quota_name(participant: str, method: str) -> str:
-    """A call counts against its participant, or against its service if no participant was chosen."""
-    return participant or service_of(method)
+def quota_name(participant: str, service: str, directory: Directory | None) -> str:
+    """A call counts against its participant, or against its service if no participant was chosen.
+
+    A call that its participant cannot receive counts apart. It gets no reply, and would throttle the calls that do.
+    """
+    if participant and directory is not None and not directory.may_serve(participant, service):
+        return participant + NOT_SERVING
+    return participant or service
 
 
 def _first_quota_name(saga: Saga, step: StepPlan, definition: CompiledDefinition, directory: Directory) -> str:
@@ -371,4 +380,4 @@ def _first_quota_name(saga: Saga, step: StepPlan, definition: CompiledDefinition
     except PayloadError:
         named = ""  # the driver will report the corrupt input
     serving = directory.serving(service)
-    return named or (serving[0] if len(serving) == 1 else service)
+    return quota_name(named or (serving[0] if len(serving) == 1 else ""), service, directory)

@@ -13,7 +13,7 @@ from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.errors import UnclearServicesError, UndescribedServicesError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
@@ -25,7 +25,7 @@ MAX_SERVICES = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Announcement:
-    """One instance's registration. `descriptors` is None in a renewal."""
+    """One instance's registration. `descriptors` is None in a renewal. `granted` tests the caller's `serves` grant."""
 
     participant: str
     services: tuple[str, ...]
@@ -33,6 +33,7 @@ class Announcement:
     instance_id: str
     address: str
     capacity: int
+    granted: Callable[[str], bool] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

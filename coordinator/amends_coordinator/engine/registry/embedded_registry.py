@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.engine.registry.announcements import Announcement
     from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.grants import ParticipantGrants
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
 
@@ -28,8 +29,17 @@ class EmbeddedRegistry(Registry):
     That participant is never stored, because its address means nothing on another host.
     """
 
-    def __init__(self, own: Announcement, *, ledger: Ledger, clock: Clock, telemetry: Telemetry, lease_us: int) -> None:
-        super().__init__(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us)
+    def __init__(
+        self,
+        own: Announcement,
+        *,
+        ledger: Ledger,
+        clock: Clock,
+        telemetry: Telemetry,
+        lease_us: int,
+        grants: ParticipantGrants | None = None,
+    ) -> None:
+        super().__init__(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=grants)
         assert own.descriptors is not None
         self._name, self._services, self._descriptors = own.participant, frozenset(own.services), own.descriptors
         services, now = tuple(sorted(own.services)), clock.now()
@@ -53,6 +63,9 @@ class EmbeddedRegistry(Registry):
     def schemas(self) -> dict[str, FileDescriptorSet]:
         own = {self._name: self._descriptors}
         return own | super().schemas() | own
+
+    def _services_of(self, participant: str) -> frozenset[str]:
+        return self._services if participant == self._name else super()._services_of(participant) - self._services
 
     def serving(self, service: str) -> Sequence[str]:
         return [self._name] if service in self._services else super().serving(service)

@@ -32,6 +32,7 @@ class KnownParticipants:
         self._instances: dict[str, dict[str, InstanceRow]] = {}
         self._by_service: dict[str, tuple[InstanceRow, ...]] = {}
         self._by_participant: dict[tuple[str, str], tuple[InstanceRow, ...]] = {}
+        self._services: dict[str, frozenset[str]] = {}
         self._schemas: dict[str, FileDescriptorSet] = {}
         self._symbols: dict[str, Symbols] = {}
         self._barrier_methods: dict[str, frozenset[str]] = {}
@@ -48,6 +49,10 @@ class KnownParticipants:
         """Return descriptors by participant name, live participants first."""
         ordered = sorted(self._schemas, key=lambda name: (not self.is_live(name, now), name))
         return {name: self._schemas[name] for name in ordered}
+
+    def services(self, name: str) -> frozenset[str]:
+        """Return the services of a participant and its instances, which may differ during a deployment."""
+        return self._services.get(name, frozenset())
 
     def live_symbols(self, now: Instant) -> dict[str, Symbols]:
         """Return each live participant's symbols. Cached, or mass registration after a restart would be quadratic."""
@@ -151,6 +156,10 @@ class KnownParticipants:
                 for service in row.services or latest:
                     by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)
+        self._services = {
+            name: frozenset(row.services).union(*(each.services for each in self.instances_of(name)))
+            for name, row in self._participants.items()
+        }
         self._by_service = {service: tuple(rows) for service, rows in by_service.items()}
         self._by_participant = {place: tuple(rows) for place, rows in by_participant.items()}
 

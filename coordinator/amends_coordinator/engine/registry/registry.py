@@ -12,12 +12,14 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
+from amends_coordinator.definitions.protobuf.participant_types import TypeSource
 from amends_coordinator.engine.registry.announcements import barrier_methods, callable_services, load_services
 from amends_coordinator.engine.registry.connections import connection_to_bytes
 from amends_coordinator.engine.registry.errors import (
@@ -30,14 +32,15 @@ from amends_coordinator.engine.registry.known_participants import STATIC_ID, Kno
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.engine.registry.announcements import Announced, Announcement, StaticParticipant
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.ledger import Ledger
+    from amends_coordinator.ports.grants import ParticipantGrants
+    from amends_coordinator.ports.ledger import AuditEntry, Ledger
     from amends_coordinator.ports.telemetry import Telemetry
 
 EMBEDDED_NAME = "amends-embedded"
@@ -51,11 +54,21 @@ class Registry:
     """Registers participants and implements `Directory`. Use it on one event loop.
 
     Every async method may raise `LedgerUnavailableError` and is safe to retry. An invalid registration raises
-    `RegistryError` or `DescriptorError` and changes nothing.
+    `RegistryError` or `DescriptorError` and changes nothing. An `audit` entry is written only with a change, and not
+    for a renewal. `grants` is None without authentication.
     """
 
-    def __init__(self, *, ledger: Ledger, clock: Clock, telemetry: Telemetry, lease_us: int) -> None:
+    def __init__(
+        self,
+        *,
+        ledger: Ledger,
+        clock: Clock,
+        telemetry: Telemetry,
+        lease_us: int,
+        grants: ParticipantGrants | None = None,
+    ) -> None:
         self.lease_us = lease_us
+        self._grants = grants
         self._ledger = ledger
         self._clock = clock
         self._telemetry = telemetry
@@ -120,7 +133,7 @@ class Registry:
         }
         return [self._corrected.get(row, row) for row in rows]
 
-    async def announce(self, announcement: Announcement) -> Announced:
+    async def announce(self, announcement: Announcement, audit: AuditEntry | None = None) -> Announced:
         """Add or renew an instance and its participant."""
         await self.refresh()
         async with self._lock:
@@ -137,8 +150,9 @@ class Registry:
                 barrier_methods=self._own_barrier_methods(announcement),
             )
             await self._remove_expired(now)
-            if self._ledger.shared or self._must_store(participant, instance, now):
-                await self._ledger.put_participant(participant, instance)
+            is_renewal = self._is_renewal(participant, instance)
+            if self._ledger.shared or not is_renewal or self._is_half_expired(instance, now):
+                await self._ledger.put_participant(participant, instance, None if is_renewal else audit)
                 self._stored_lease_ends[instance.participant, instance.instance_id] = instance.lease_end_time
             self._known.put(participant)
             self._known.put_instance(instance)
@@ -146,30 +160,30 @@ class Registry:
             self._telemetry.participant_announced(instance, participant.services)
             return self._known.announced_one(participant, now)
 
-    async def withdraw(self, participant: str, instance_id: str) -> None:
+    async def withdraw(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         """Remove an instance now. Does nothing for an unknown instance or a static participant."""
         await self.refresh()
         async with self._lock:
             known = self._known.instance(participant, instance_id)
             if known is not None and known.connection is None:
-                await self._remove(participant, instance_id)
+                await self._remove(participant, instance_id, audit)
                 self._known.index()
                 self._telemetry.participant_left(participant, instance_id)
 
-    async def put_static(self, static: StaticParticipant) -> Announced:
+    async def put_static(self, static: StaticParticipant, audit: AuditEntry | None = None) -> Announced:
         """Add or update a static participant."""
         await self.refresh()
         async with self._lock:
             now = self._clock.now()
             participant = await asyncio.to_thread(self._validated_static_row, static, now)
-            await self._ledger.put_participant(participant, None)
+            await self._ledger.put_participant(participant, None, audit)
             self._forget_stored(participant.name)
             self._known.put(participant)
             self._known.index()
             self._emit_announced(participant, now)
             return self._known.announced_one(participant, now)
 
-    async def remove_static(self, participant: str) -> None:
+    async def remove_static(self, participant: str, audit: AuditEntry | None = None) -> None:
         """Remove a static participant if it exists. Raises `NotStaticError` if it announces itself."""
         await self.refresh()
         async with self._lock:
@@ -178,7 +192,7 @@ class Registry:
                 return
             if known.connection is None:
                 raise NotStaticError(participant)
-            await self._ledger.remove_participant(participant)
+            await self._ledger.remove_participant(participant, audit)
             self._known.drop(participant)
             self._known.index()
             self._telemetry.participant_left(participant, STATIC_ID)
@@ -203,6 +217,30 @@ class Registry:
 
     def check_plan(self, plan: Plan) -> None:
         """Accept any new definition, because its participants may register later."""
+
+    def type_sources(self) -> tuple[TypeSource, ...]:
+        """Return each participant's descriptors with its services, live participants first."""
+        grants, sources = self._grants, list[TypeSource]()
+        for name, files in self.schemas().items():
+            served = self._services_of(name)
+            may_serve = None if grants is None else partial(grants.may_serve, name, served)
+            sources.append(TypeSource(name, files, served, may_serve))
+        return tuple(sources)
+
+    def _services_of(self, participant: str) -> frozenset[str]:
+        return self._known.services(participant)
+
+    def live_services(self, participant: str) -> frozenset[str]:
+        """Return a participant's services, or none unless it is live."""
+        is_live = self._known.is_live(participant, self._clock.now())
+        return self._known.services(participant) if is_live else frozenset()
+
+    def possible_services(self, participant: str, wanted: Iterable[str]) -> frozenset[str] | None:
+        """Return a participant's services and the `wanted` ones that it may serve, or None if the name is free."""
+        grants, served = self._grants, self._services_of(participant)
+        if grants is None or not (served or grants.reserves(participant)):
+            return None
+        return served | {service for service in wanted if grants.may_serve(participant, served, service)}
 
     def serving(self, service: str) -> Sequence[str]:
         """See `Directory.serving`."""
@@ -251,7 +289,7 @@ class Registry:
         # While its lease was expired, another participant may have registered conflicting types.
         if known is None or descriptors != known.descriptors or not self._known.is_live(name, now):
             load_services(schema, services)
-            self._refuse_conflicts(name, schema, now)
+            self._refuse_conflicts(name, schema, services, announcement.granted)
         elif services != known.services:
             load_services(schema, services)
         return ParticipantRow(
@@ -267,7 +305,7 @@ class Registry:
         self.require_name_for_static(name)
         services = tuple(sorted(set(static.services))) or callable_services(static.descriptors)
         load_services(static.descriptors, services)
-        self._refuse_conflicts(name, static.descriptors, now)
+        self._refuse_conflicts(name, static.descriptors, services, None)
         known = self._known.get(name)
         return ParticipantRow(
             name=name,
@@ -278,20 +316,30 @@ class Registry:
             connection=connection_to_bytes(static.connection),
         )
 
-    def _refuse_conflicts(self, name: str, schema: FileDescriptorSet, now: Instant) -> None:
-        """Compare with live participants only, so that a retired one cannot block a registration."""
-        others = {other: held for other, held in self._known.live_symbols(now).items() if other != name}
+    def _refuse_conflicts(
+        self, name: str, schema: FileDescriptorSet, services: Sequence[str], granted: Callable[[str], bool] | None
+    ) -> None:
+        """Compare with the live participants of the same team, so that no other can block a registration."""
+
+        def is_peer(other: str) -> bool:
+            theirs = self._known.services(other)
+            is_granted = granted is not None and all(map(granted, theirs))
+            return self._grants is None or is_granted or not theirs.isdisjoint(services)
+
+        live = self._known.live_symbols(self._clock.now())
+        others = {other: held for other, held in live.items() if other != name and is_peer(other)}
         if contradictions := conflicts(others, participant_symbols(schema)):
             raise DescriptorConflictError(contradictions)
 
-    def _must_store(self, participant: ParticipantRow, instance: InstanceRow, now: Instant) -> bool:
-        """Return whether more than the lease changed, or half of the stored lease has passed."""
+    def _is_renewal(self, participant: ParticipantRow, instance: InstanceRow) -> bool:
+        """Return whether only the lease changed."""
         known = self._known.get(participant.name)
         if known is None or replace(known, updated_time=participant.updated_time) != participant:
-            return True
+            return False
         before = self._known.instance(participant.name, instance.instance_id)
-        if before is None or replace(before, lease_end_time=instance.lease_end_time) != instance:
-            return True
+        return before is not None and replace(before, lease_end_time=instance.lease_end_time) == instance
+
+    def _is_half_expired(self, instance: InstanceRow, now: Instant) -> bool:
         return self._stored_lease_ends[instance.participant, instance.instance_id] - now < self.lease_us // 2
 
     async def _remove_expired(self, now: Instant) -> None:
@@ -300,8 +348,8 @@ class Registry:
         for row in expired:
             await self._remove(row.participant, row.instance_id)
 
-    async def _remove(self, participant: str, instance_id: str) -> None:
-        await self._ledger.remove_instance(participant, instance_id)
+    async def _remove(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
+        await self._ledger.remove_instance(participant, instance_id, audit)
         self._known.drop_instance(participant, instance_id)
         self._stored_lease_ends.pop((participant, instance_id), None)
 

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.announcements import Announced
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.ports.connections import DescriptorSource, StaticConnection
+    from amends_coordinator.ports.ledger import AuditEntry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +35,7 @@ class StaticParticipants:
         self._registry = registry
         self._describing = describing
 
-    async def add(self, request: StaticRequest) -> Announced:
+    async def add(self, request: StaticRequest, audit: AuditEntry | None = None) -> Announced:
         """Add or update a static participant. Safe to retry; an error changes nothing.
 
         Raises:
@@ -56,5 +57,6 @@ class StaticParticipants:
                 services=services,
                 descriptors=descriptors,
                 connection=request.connection,
-            )
+            ),
+            audit,
         )

@@ -2,20 +2,28 @@
 
 In order of priority: the coordinator's own, live participants', other participants', then definitions', newest first. A
 file is therefore served in its current form, plus the types that only old sagas still use.
+
+With authentication, a source also yields to the owners of the packages that it imports. An initiator or a participant
+is served only the sources that its grants cover, so another team's copy of a shared type cannot reach it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from cachetools import FIFOCache
-from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from cachetools import FIFOCache, LRUCache
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-from amends_coordinator.definitions.compiled import parse_definition
+from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends_coordinator.auth.principals import Principal, Role
+from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.definitions.compiled import calls_of, parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.protobuf.descriptors import set_digest
+from amends_coordinator.definitions.protobuf.descriptors import readable_files, set_digest
+from amends_coordinator.definitions.protobuf.participant_types import TypeSource, owners_first, without_copies
 from amends_coordinator.definitions.protobuf.type_index import TypeIndex
 
 if TYPE_CHECKING:
@@ -30,19 +38,41 @@ PAGE_SIZE = 16
 CAPACITY = 256
 """Distinct descriptor sets to cache. Most definitions of a service share one."""
 
+VIEWS = 32
+"""Distinct sets of grants whose merged types are cached."""
+
 
 class KnownTypes:
     """Caches the merged types. Use it on one event loop."""
 
     def __init__(
-        self, own: Sequence[FileDescriptorProto], *, registry: Registry, ledger: Ledger, capacity: int = CAPACITY
+        self,
+        own: Sequence[FileDescriptorProto],
+        *,
+        registry: Registry,
+        ledger: Ledger,
+        capacity: int = CAPACITY,
+        principal: Principal | None = None,
     ) -> None:
         self._own, self._registry, self._ledger, self._capacity = own, registry, ledger, capacity
+        self._principal = principal
+        self._views: LRUCache[object, KnownTypes] = LRUCache(VIEWS)
         # FIFO order is registration order, which decides both eviction and merge priority.
-        self._definitions: FIFOCache[str, FileDescriptorSet] = FIFOCache(capacity)
+        self._definitions: FIFOCache[tuple[str, frozenset[str]], TypeSource] = FIFOCache(capacity)
         self._read: set[tuple[str, DefinitionVersion]] = set()
-        self._merged: tuple[list[FileDescriptorSet], TypeIndex] | None = None
+        self._merged: tuple[list[TypeSource], TypeIndex] | None = None
         self._reading, self._merging = asyncio.Lock(), asyncio.Lock()
+
+    def seen_by(self, principal: Principal | None) -> KnownTypes:
+        """Return the types that a caller is served."""
+        if principal is None:
+            return self
+        key = _sees_all(principal) or tuple((each.definitions, each.calls, each.serves) for each in principal.entries)
+        if key not in self._views:
+            self._views[key] = KnownTypes(
+                self._own, registry=self._registry, ledger=self._ledger, capacity=self._capacity, principal=principal
+            )
+        return self._views[key]
 
     def is_own(self, file_name: str | None) -> bool:
         """Return whether a file belongs to the coordinator, so that no definition can change it."""
@@ -51,24 +81,53 @@ class KnownTypes:
     async def index(self) -> TypeIndex:
         """Return the types known so far, merging them again if a source has changed."""
         async with self._merging:
-            sources = [*self._registry.schemas().values(), *reversed(list(self._definitions.values()))]
-            if self._merged is None or list(map(id, self._merged[0])) != list(map(id, sources)):
-                self._merged = sources, await asyncio.to_thread(TypeIndex, self._own, *(each.file for each in sources))
+            participants = (each for each in self._registry.type_sources() if self._sees_services(each.services))
+            sources = [*participants, *reversed(list(self._definitions.values()))]
+            if self._merged is None or self._merged[0] != sources:
+                self._merged = sources, await asyncio.to_thread(self._merge, sources)
             return self._merged[1]
+
+    def _merge(self, sources: list[TypeSource]) -> TypeIndex:
+        if self._principal is None:
+            return TypeIndex(self._own, *(each.files.file for each in sources))
+        index = TypeIndex(self._own)
+        # A definition that calls none of the caller's services may add files, but changes none.
+        for is_granted in (True, False):
+            chosen = [each for each in sources if self._sees_services(each.services) is is_granted]
+            ordered = owners_first([replace(each, files=readable_files(each.files)) for each in chosen])
+            if ordered:
+                index = TypeIndex(index.files.values(), *(each.files.file for each in without_copies(ordered)))
+        return index
+
+    def _sees_services(self, services: frozenset[str]) -> bool:
+        if (principal := self._principal) is None or _sees_all(principal):
+            return True
+        return any(principal.is_granted("calls", each) or principal.is_granted("serves", each) for each in services)
+
+    def _sees(self, stored: StoredDefinition) -> bool:
+        if (principal := self._principal) is None or _sees_all(principal):
+            return True
+        if stored.name == TEMPLATE_NAME:
+            return any(principal.is_granted("calls", each) for each in _services(_parsed(stored)))
+        return principal.is_granted("definitions", stored.name)
 
     async def read_definitions(self) -> None:
         """Read what was registered since the last call, or raise `LedgerUnavailableError`."""
         await self._registry.refresh()
         async with self._reading:
             # Mark each one as read only after it is cached, because the caller may be cancelled at any await.
-            for stored in reversed(await self._unread()):
-                digest, files = await asyncio.to_thread(_descriptors, stored)
-                self._definitions[digest] = self._definitions.pop(digest, files)
+            unread, hidden = await self._unread()
+            for stored in reversed(unread):
+                digest, source = await asyncio.to_thread(_source, stored)
+                key = digest, frozenset[str]() if self._principal is None else source.services
+                self._definitions[key] = self._definitions.pop(key, source)
                 self._read.add((stored.name, stored.version))
+            self._read |= hidden
 
-    async def _unread(self) -> list[StoredDefinition]:
-        """Return unread definitions, newest first, up to the cache's capacity."""
+    async def _unread(self) -> tuple[list[StoredDefinition], set[tuple[str, DefinitionVersion]]]:
+        """Return unread definitions, newest first, up to the cache's capacity, and the keys of hidden ones."""
         unread: list[StoredDefinition] = []
+        hidden: set[tuple[str, DefinitionVersion]] = set()
         before = None
         # Usually nothing is new and definitions are large, so probe with a single row. That does not work with several
         # nodes, whose registrations may commit out of order.
@@ -76,17 +135,35 @@ class KnownTypes:
         while len(unread) < self._capacity:
             page = await self._ledger.list_definitions(limit=limit, before=before)
             fresh = [stored for stored in page.definitions if (stored.name, stored.version) not in self._read]
-            unread += fresh
+            for stored in fresh:
+                if self._sees(stored):
+                    unread.append(stored)
+                else:
+                    hidden.add((stored.name, stored.version))
             before, limit = page.next, PAGE_SIZE
             if before is None or not fresh:
                 break
-        return unread
+        return unread, hidden
 
 
-def _descriptors(stored: StoredDefinition) -> tuple[str, FileDescriptorSet]:
-    """Return a definition's digest and descriptors. A corrupt definition has none; its own RPCs report it."""
+def _sees_all(principal: Principal) -> bool:
+    return not principal.roles.isdisjoint((Role.VIEWER, Role.OPERATOR))
+
+
+def _parsed(stored: StoredDefinition) -> SagaDefinition:
+    """A corrupt definition is empty here; its own RPCs report it."""
     try:
-        descriptors = parse_definition(stored).descriptors
+        return parse_definition(stored)
     except DescriptorError:
-        descriptors = FileDescriptorSet()
-    return set_digest(descriptors), descriptors
+        return SagaDefinition()
+
+
+def _services(definition: SagaDefinition) -> frozenset[str]:
+    steps = (*definition.steps, *definition.on_compensated)
+    return frozenset(call.method.partition("/")[0] for step in steps for _, call in calls_of(step))
+
+
+def _source(stored: StoredDefinition) -> tuple[str, TypeSource]:
+    """Return the digest of a definition's descriptors, and those descriptors with the services that it calls."""
+    definition = _parsed(stored)
+    return set_digest(definition.descriptors), TypeSource(stored.name, definition.descriptors, _services(definition))

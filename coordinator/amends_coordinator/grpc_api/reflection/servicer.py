@@ -13,6 +13,7 @@ import grpc
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError
 
+from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.definitions.protobuf.descriptors import closure
 from amends_coordinator.ports.ledger import LedgerError
 
@@ -80,15 +81,16 @@ class Reflection:
             for service in self._services:
                 response.list_services_response.service.add(name=service)
             return response
-        types = await self._types.index()
+        known = self._types.seen_by(current_caller.get().principal)
+        types = await known.index()
         failure = grpc.StatusCode.NOT_FOUND, f"{kind}: not found"
         # Clients cache files by name, so the first copy must already have the types of old definitions.
-        if not self._types.is_own(_find_file(request, kind, types)):
+        if not known.is_own(_find_file(request, kind, types)):
             try:
-                await self._types.read_definitions()
+                await known.read_definitions()
             except LedgerError as error:
                 failure = grpc.StatusCode.UNAVAILABLE, f"cannot read the definitions: {error}"
-            types = await self._types.index()
+            types = await known.index()
         name = _find_file(request, kind, types)
         if name is None:
             return _with_error(response, *failure)

@@ -15,7 +15,7 @@ from amends._batching import DescriptorSet
 from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
-from amends_coordinator.auth.policy import require_plan, require_start
+from amends_coordinator.auth.policy import require_participants, require_plan, require_start
 from amends_coordinator.core.client_driven import announced_effect, effect_deadline, is_abandoned, not_open
 from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.client import AddedStep
     from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.definitions.protobuf.participant_types import TypeSource
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
@@ -88,7 +89,7 @@ class TemplateCache:
         self._definitions = definitions
         self._registry = registry
         self._clock = clock
-        self._announced: tuple[FileDescriptorSet, ...] = ()
+        self._announced: tuple[TypeSource, ...] = ()
         self._cache: LRUCache[bytes, StoredDefinition] = LRUCache(CACHED_TEMPLATES)
         self._resolving = asyncio.Lock()
 
@@ -109,7 +110,7 @@ class TemplateCache:
             return await self._steps(requested, descriptors)
 
     async def _steps(self, requested: RequestedSteps, descriptors: DescriptorSet) -> tuple[AddedStep, ...]:
-        announced = tuple(self._registry.schemas().values())
+        announced = self._registry.type_sources()
         if announced != self._announced:  # unchanged sets are identical objects, which compare at once
             self._cache = LRUCache(CACHED_TEMPLATES)
         self._announced = announced
@@ -118,7 +119,10 @@ class TemplateCache:
             return requested.template(parse_request(FileDescriptorSet, descriptors.data), announced)
 
         compiled = self._definitions.compiled(await self._stored(descriptors.digest + requested.shape(), resolve))
-        require_plan(current_caller.get().principal, compiled.plan)  # all callers share the cache
+        principal, plan = current_caller.get().principal, compiled.plan
+        require_plan(principal, plan)  # all callers share the cache
+        named = (step.participant for step in plan.by_name.values())
+        require_participants(principal, plan, named, self._registry.possible_services)
         return requested.instantiate(compiled)
 
     async def _stored(self, shape: bytes, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
@@ -175,6 +179,8 @@ class ClientDrivenService:
         checks.text("name", request.name or DEFAULT_NAME, NAME, example="checkout")
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
+        caller = current_caller.get()
+        caller.require_saga_id(request.saga_id)
         trace = trace_context(context.invocation_metadata()).restricted_to(self._propagators)
         start = StartRequest(
             saga_id=saga_id,
@@ -188,12 +194,13 @@ class ClientDrivenService:
         )
         token = request.request_id or self._sagas.new_token()
         stored = await self._sagas.open(start, token=token, idle_timeout_us=idle_timeout_us)
-        require_start(current_caller.get().principal, stored.saga.plan.name)  # another caller may just have created it
+        require_start(caller.principal, stored.saga.plan.name)  # another caller may just have created it
         session = stored.saga.client
         if session is None or (request.name and stored.saga.plan.name != start.definition.name):
             raise SagaIdInUseError(stored.saga.id, "definition" if session is None else "name")
         if stored.purged is None and start.metadata not in ((), stored.saga.metadata):
             raise SagaIdInUseError(stored.saga.id, "set of metadata")
+        await caller.audit_results(stored.saga.id, stored.saga.plan.name, is_new=session.token == token)
         if request.resume and session.token != token:
             stored = await self._sagas.submit(stored.saga.id, Resume(token))
             session = stored.saga.client or session

@@ -275,6 +275,10 @@ def command_actor(checks: Checks, request: _Command, context: Context, *, reason
         (str(value) for key, value in context.invocation_metadata() or () if key == CLAIM_KEY), ""
     )
     checks.free_text("claimed_actor" if request.claimed_actor else CLAIM_KEY, claim, limit_bytes=CLAIM_LIMIT_BYTES)
+    return Actor(actor=actor_name(context), claimed_actor=claim, reason=request.reason)
+
+
+def actor_name(context: Context) -> str:
+    """Return the caller's name for the audit log."""
     principal = current_caller.get().principal
-    actor = f"unauthenticated:{context.peer()}" if principal is None else principal.name
-    return Actor(actor=actor, claimed_actor=claim, reason=request.reason)
+    return f"unauthenticated:{context.peer()}" if principal is None else principal.name

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from google.protobuf.duration_pb2 import Duration
 
 from amends._metadata import SAGA_ID
 from amends.v1 import registry_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.definitions.errors import DescriptorError, Violation
 from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.engine.registry.errors import (
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.engine.registry.static_participants import StaticParticipants
     from amends_coordinator.grpc_api.handlers import Context
+    from amends_coordinator.ports.ledger import AuditEntry
 
 _INSTANCE_EXAMPLE = "3f6c1c2e-7d0b-4f0e-9f4e-1f3a5b7c9d11"
 
@@ -46,7 +50,15 @@ class RegistryService:
         try:
             if request.HasField("connection"):
                 return pb.RegisterParticipantResponse(participant=participant_message(await self._add_static(request)))
-            announced = await self._registry.announce(self._announcement(request))
+            announcement = self._announcement(request)
+            await self._require_own_name(announcement.participant)
+            audit = _audit(
+                name=announcement.participant,
+                services=announcement.services,
+                instance_id=announcement.instance_id,
+                address=announcement.address,
+            )
+            announced = await self._registry.announce(announcement, audit)
         except UndescribedServicesError as error:
             raise InvalidRequestError(tuple(_undescribed(request, error))) from error
         except UnusableConnectionError as error:
@@ -67,11 +79,12 @@ class RegistryService:
         name = checks.text("name", request.name, NAME, example="payments")
         if not request.instance_id:
             checks.raise_if_any()
-            await self._registry.remove_static(name)
+            await self._registry.remove_static(name, _audit(name=name))
             return pb.DeregisterParticipantResponse()
         instance_id = checks.text("instance_id", request.instance_id, SAGA_ID, example=_INSTANCE_EXAMPLE)
         checks.raise_if_any()
-        await self._registry.withdraw(name, instance_id)
+        await self._require_own_name(name)
+        await self._registry.withdraw(name, instance_id, _audit(name=name, instance_id=instance_id))
         return pb.DeregisterParticipantResponse()
 
     async def ListParticipants(self, request: pb.ListParticipantsRequest, _: Context) -> pb.ListParticipantsResponse:
@@ -85,16 +98,30 @@ class RegistryService:
         token = encoded_token(page[-1].name) if len(rest) > len(page) else ""
         return pb.ListParticipantsResponse(participants=page, next_page_token=token)
 
+    async def _require_own_name(self, name: str) -> None:
+        """Two teams' `participants` grants may overlap. The one whose processes are running keeps the name."""
+        principal = current_caller.get().principal
+        if principal is None or principal.is_operator:
+            return
+        await self._registry.refresh()
+        services = self._registry.live_services(name)
+        if services and not any(principal.is_granted("serves", service) for service in services):
+            raise PermissionDeniedError(
+                f"participant {name} is running with services that {principal.name} may not serve; choose another name"
+            )
+
     async def _add_static(self, request: pb.RegisterParticipantRequest) -> Announced:
         checks = Checks()
         if request.HasField("instance"):
             checks.fault("instance", "cannot be combined with connection: a static participant has no instances")
         static = parse_static(checks, request, limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
-        return await self._statics.add(static)
+        return await self._statics.add(
+            static, _audit(name=static.participant, services=static.services, target=static.connection.target)
+        )
 
     def _announcement(self, request: pb.RegisterParticipantRequest) -> Announcement:
-        checks = Checks()
+        checks, principal = Checks(), current_caller.get().principal
         descriptors = request.descriptors if request.HasField("descriptors") else None
         announcement = Announcement(
             participant=checks.text("name", request.name, NAME, example="payments"),
@@ -105,11 +132,17 @@ class RegistryService:
             address=checks.address("instance.address", request.instance.address),
             capacity=checks.capacity("instance.capacity", request.instance.capacity),
             descriptors=descriptors,
+            granted=None if principal is None else partial(principal.is_granted, "serves"),
         )
         if descriptors is not None:
             checks.size("descriptors", descriptors.ByteSize(), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         return announcement
+
+
+def _audit(**details: object) -> AuditEntry | None:
+    audit = current_caller.get().audit
+    return None if audit is None else audit.entry(**details)
 
 
 def _undescribed(request: pb.RegisterParticipantRequest, error: UndescribedServicesError) -> list[Violation]:

@@ -6,8 +6,10 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.audit import audit_entry
 from amends_coordinator.auth.caller import current_caller
-from amends_coordinator.auth.policy import require_plan
+from amends_coordinator.auth.errors import PermissionDeniedError
+from amends_coordinator.auth.policy import has_calls, may_replace_default, require_participants, require_plan
 from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
@@ -23,18 +25,18 @@ from amends_coordinator.grpc_api.message_budget import request_age_s
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, LIMIT_KEY
 from amends_coordinator.grpc_api.servicers.listing import ParticipantFilter, definition_page, saga_page, saga_query
-from amends_coordinator.grpc_api.servicers.operator_service import command_actor
+from amends_coordinator.grpc_api.servicers.operator_service import actor_name, command_actor
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import (
     NAME,
     Checks,
     type_name,
 )
+from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 
 if TYPE_CHECKING:
-    from google.protobuf.descriptor_pb2 import FileDescriptorSet
-
     from amends.v1 import saga_definition_pb2
+    from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
@@ -83,7 +85,7 @@ class SagaService:
         self.KeepSagaAlive = client_driven.KeepSagaAlive
 
     async def RegisterSagaDefinition(
-        self, request: pb.RegisterSagaDefinitionRequest, _: Context
+        self, request: pb.RegisterSagaDefinitionRequest, context: Context
     ) -> pb.RegisterSagaDefinitionResponse:
         checks = Checks()
         if not request.HasField("definition"):
@@ -92,10 +94,12 @@ class SagaService:
         await self._registry.refresh()
         # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
-            candidate = await asyncio.to_thread(
-                self._resolved, request.definition, tuple(self._registry.schemas().values())
-            )
-        stored = await self._definitions.register(candidate, make_default=request.make_default)
+            candidate = await asyncio.to_thread(self._resolved, request.definition, self._registry.type_sources())
+        principal, plan = current_caller.get().principal, self._definitions.compiled(candidate).plan
+        named = (step.participant for step in plan.by_name.values())
+        require_participants(principal, plan, named, self._registry.possible_services)
+        registrant = await self._registrant(candidate, context, make_default=request.make_default)
+        stored = await self._definitions.register(candidate, make_default=request.make_default, registrant=registrant)
         return pb.RegisterSagaDefinitionResponse(definition=definition_message(stored))
 
     async def GetSagaDefinition(self, request: pb.GetSagaDefinitionRequest, _: Context) -> pb.GetSagaDefinitionResponse:
@@ -163,9 +167,29 @@ class SagaService:
             raise SagaNotFoundError(saga_id)
         return pb.SignalSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
 
-    def _resolved(
-        self, definition: saga_definition_pb2.SagaDefinition, announced: tuple[FileDescriptorSet, ...]
-    ) -> StoredDefinition:
+    async def _registrant(self, candidate: StoredDefinition, context: Context, *, make_default: bool) -> Registrant:
+        """Decide whether the caller may change the default version.
+
+        Every SDK client registers the version that it built and starts it by number, so that must succeed either way.
+        """
+        principal = current_caller.get().principal
+        audit = audit_entry("RegisterSagaDefinition", actor_name(context), self._clock.now())
+        if principal is None or principal.is_operator:
+            return Registrant(owner="" if principal is None else OPERATOR, audit=audit)
+        default = await self._ledger.default_version(candidate.name)
+        if default is None:
+            return Registrant(owner=principal.name, audit=audit, may_replace=False)
+        plan = self._definitions.compiled(await self._definitions.get(candidate.name, default.version)).plan
+        may_replace = may_replace_default(principal, default.owner, plan)
+        if not may_replace and default.version != candidate.version and (make_default or not has_calls(principal)):
+            owner = "an operator" if default.owner == OPERATOR else "another principal"
+            raise PermissionDeniedError(
+                f"{owner} chose the default version of {candidate.name}, and {principal.name} may not replace it;"
+                " start the saga by name, or ask an operator to apply this definition"
+            )
+        return Registrant(owner=principal.name, audit=audit, may_replace=may_replace)
+
+    def _resolved(self, definition: saga_definition_pb2.SagaDefinition, announced: AnnouncedTypes) -> StoredDefinition:
         """Resolve a definition and check that it compiles and can be read back."""
         resolved = resolve(definition, announced=announced)
         checks = Checks()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
-from amends_coordinator.auth.policy import require_start
+from amends_coordinator.auth.policy import require_participants, require_start
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.completion import Sender
@@ -22,6 +22,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, Started
 
 if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.trace_context import TraceContext
     from amends_coordinator.ports.engine import SagaRunner
@@ -39,7 +40,9 @@ class StartHandler:
         definitions: KnownDefinitions,
         payload_limit_bytes: int,
         propagators: frozenset[str] = PROPAGATORS,
+        registry: Registry | None = None,
     ) -> None:
+        self._registry = registry
         self._runner = runner
         self._ledger = ledger
         self._definitions = definitions
@@ -54,9 +57,11 @@ class StartHandler:
         caller = current_caller.get()
         require_start(caller.principal, request.definition_name)
         wait_s = self._check(request)
+        caller.require_saga_id(request.saga_id)
         with caller.usage.pending_starts:
             started, definition = await self._store(request, trace.restricted_to(self._propagators), sender=sender)
         stored = started.stored
+        await caller.audit_results(stored.saga.id, definition.name, is_new=started.started)
         response = pb.StartSagaResponse(started=started.started)
         if wait_s is None:
             write_summary(response.saga, stored, definition)
@@ -83,7 +88,10 @@ class StartHandler:
         compiled = self._definitions.compiled(definition)
         try:
             canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender)
-            compiled.chosen_participants(canonical)
+            if (chosen := compiled.chosen_participants(canonical)) and self._registry is not None:
+                require_participants(
+                    current_caller.get().principal, compiled.plan, chosen, self._registry.possible_services
+                )
             started = await self._runner.start(
                 StartRequest(
                     saga_id=SagaId(request.saga_id) if request.saga_id else None,

@@ -22,6 +22,7 @@ from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, go
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import (
     UNLIMITED_QUOTA,
+    AuditEntry,
     DefinitionPage,
     InputHash,
     LedgerLockedError,
@@ -33,6 +34,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     WriteRefusedError,
 )
+from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.sizes import saga_bytes
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
 
@@ -241,19 +243,45 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._reading()
         return measures_of(list(self.store.records.values()), now)
 
-    async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
+    async def put_definition(
+        self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS
+    ) -> StoredDefinition:
         await self._writing()
         times = [each.created_time for each in self.store.definitions.values() if each.name == definition.name]
         created_time = max([definition.created_time, *(Instant(time + 1) for time in times)])
         newest = dataclasses.replace(definition, created_time=created_time)
-        stored = self.store.definitions.setdefault((definition.name, definition.version), newest)
-        if make_default or stored is newest:
-            self.store.default_versions[stored.name] = stored.version
+        key = definition.name, definition.version
+        stored = self.store.definitions.setdefault(key, newest)
+        if stored is newest:
+            self.store.never_default.add(key)
+        change = registrant.change(
+            stored,
+            self.store.default_versions.get(stored.name),
+            is_new=stored is newest,
+            wants_default=make_default or key in self.store.never_default,
+        )
+        if change.becomes_default:
+            self.store.default_versions[stored.name] = DefaultVersion(stored.version, registrant.owner)
+            self.store.never_default.discard(key)
+        self._record(change.audit)
         return stored
+
+    async def default_version(self, name: str) -> DefaultVersion | None:
+        await self._reading()
+        return self.store.default_versions.get(name)
+
+    async def put_audit(self, audit: AuditEntry) -> None:
+        await self._writing()
+        self._record(audit if audit.saga_id in self.store.records else dataclasses.replace(audit, saga_id=None))
+
+    def _record(self, audit: AuditEntry | None) -> None:
+        if audit is not None:
+            self.store.audit.setdefault(audit.id, audit)
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
         await self._reading()
-        version = version or self.store.default_versions.get(name)
+        if not version and (default := self.store.default_versions.get(name)):
+            version = default.version
         return None if version is None else self.store.definitions.get((name, version))
 
     async def list_definitions(
@@ -265,8 +293,11 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         shown = tuple(rest[:limit])
         return DefinitionPage(definitions=shown, next=_definition_position(shown[-1]) if len(rest) > limit else None)
 
-    async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None) -> None:
+    async def put_participant(
+        self, participant: ParticipantRow, instance: InstanceRow | None, audit: AuditEntry | None = None
+    ) -> None:
         await self._writing()
+        self._record(audit)
         known = self.store.participants.get(participant.name)
         created_time = participant.created_time if known is None else known.created_time
         self.store.participants[participant.name] = dataclasses.replace(participant, created_time=created_time)
@@ -275,12 +306,14 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         else:
             self.store.instances[instance.participant, instance.instance_id] = instance
 
-    async def remove_instance(self, participant: str, instance_id: str) -> None:
+    async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         await self._writing()
+        self._record(audit)
         self.store.instances.pop((participant, instance_id), None)
 
-    async def remove_participant(self, participant: str) -> None:
+    async def remove_participant(self, participant: str, audit: AuditEntry | None = None) -> None:
         await self._writing()
+        self._record(audit)
         self._remove_instances(participant)
         self.store.participants.pop(participant, None)
 

@@ -27,6 +27,7 @@ from amends_coordinator.ports.ledger import (
     Write,
 )
 from amends_coordinator.ports.ledger.cluster import SlotClaim
+from amends_coordinator.ports.ledger.defaults import DefaultVersion
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 
@@ -92,7 +93,8 @@ class MemoryStore:
     definitions: dict[tuple[str, DefinitionVersion], StoredDefinition] = field(
         default_factory=dict[tuple[str, DefinitionVersion], StoredDefinition]
     )
-    default_versions: dict[str, DefinitionVersion] = field(default_factory=dict[str, DefinitionVersion])
+    default_versions: dict[str, DefaultVersion] = field(default_factory=dict[str, DefaultVersion])
+    never_default: set[tuple[str, DefinitionVersion]] = field(default_factory=set[tuple[str, DefinitionVersion]])
     participants: dict[str, ParticipantRow] = field(default_factory=dict[str, ParticipantRow])
     instances: dict[tuple[str, str], InstanceRow] = field(default_factory=dict[tuple[str, str], InstanceRow])
     nodes: dict[NodeId, Node] = field(default_factory=dict[NodeId, Node])

@@ -39,6 +39,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     WriteRefusedError,
 )
+from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -390,10 +391,17 @@ class SqlLedger:
     async def measure(self, now: Instant) -> Measures:
         return await self._opened().pool.run(lambda connection: reads.measure(connection, now))
 
-    async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
+    async def put_definition(
+        self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS
+    ) -> StoredDefinition:
         return await self._opened().writer.run(
-            lambda connection: tasks.put_definition(connection, self._dialect, definition, make_default=make_default)
+            lambda connection: tasks.put_definition(
+                connection, self._dialect, definition, make_default=make_default, registrant=registrant
+            )
         )
+
+    async def default_version(self, name: str) -> DefaultVersion | None:
+        return (await self._opened().pool.run(lambda connection: reads.default_version(connection, name)))[0]
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
         return await self._opened().pool.run(lambda connection: reads.get_definition(connection, name, version))
@@ -405,16 +413,31 @@ class SqlLedger:
             lambda connection: reads.list_definitions(connection, limit=limit, before=before)
         )
 
-    async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None) -> None:
-        await self._opened().writer.run(
-            lambda connection: tasks.put_participant(connection, self._dialect, participant, instance)
+    async def put_participant(
+        self, participant: ParticipantRow, instance: InstanceRow | None, audit: AuditEntry | None = None
+    ) -> None:
+        await self._write_audited(
+            lambda connection: tasks.put_participant(connection, self._dialect, participant, instance), audit
         )
 
-    async def remove_instance(self, participant: str, instance_id: str) -> None:
-        await self._opened().writer.run(lambda connection: tasks.remove_instance(connection, participant, instance_id))
+    async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
+        await self._write_audited(lambda connection: tasks.remove_instance(connection, participant, instance_id), audit)
 
-    async def remove_participant(self, participant: str) -> None:
-        await self._opened().writer.run(lambda connection: tasks.remove_participant(connection, participant))
+    async def remove_participant(self, participant: str, audit: AuditEntry | None = None) -> None:
+        await self._write_audited(lambda connection: tasks.remove_participant(connection, participant), audit)
+
+    async def _write_audited(self, task: Callable[[Connection], None], audit: AuditEntry | None) -> None:
+        def write(connection: Connection) -> None:
+            task(connection)
+            commands.record_audit(connection, audit)
+
+        await self._opened().writer.run(write)
+
+    async def put_audit(self, audit: AuditEntry) -> None:
+        if audit.saga_id is None:
+            await self._opened().writer.run(lambda connection: commands.record_audit(connection, audit))
+        else:
+            await self._retry_while_locked(audit.saga_id, lambda connection: commands.record_audit(connection, audit))
 
     async def participants(self) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
         return await self._opened().pool.run(reads.participants)

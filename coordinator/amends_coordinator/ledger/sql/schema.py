@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0018"
+REVISION = "0019"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -169,6 +169,7 @@ saga_definition = Table(
         server_default="0",
         comment="The default version of a name has the highest rank; the newest wins a tie.",
     ),
+    _added("default_owner", Text(), "", "Who last made it the default: role:operator or an initiator; empty: unknown."),
     comment="Registered saga definitions. They never change and are kept as long as a saga names them.",
 )
 

@@ -24,6 +24,7 @@ from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger.cluster import ClusterStore
+from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import HoldStore
 from amends_coordinator.ports.ledger.records import (
@@ -106,6 +107,10 @@ class OperatorStore(Protocol):
 
     async def group_dead_letters(self, wanted: LetterFilter, *, detailed: bool = False) -> Sequence[LetterGroup]:
         """Count dead letters by group, largest first."""
+        ...
+
+    async def put_audit(self, audit: AuditEntry) -> None:
+        """Write an entry that belongs to no other write, once. It loses a `saga_id` that no saga has."""
         ...
 
     async def list_audit_entries(
@@ -234,12 +239,18 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         """Read the gauges without scanning ended sagas."""
         ...
 
-    async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
+    async def put_definition(
+        self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS
+    ) -> StoredDefinition:
         """Store a definition unless its version exists, and return the stored one.
 
-        A new version becomes the newest of its name and the default, even if the clock went back. An existing version
-        becomes the default only with `make_default`.
+        A new version becomes the newest of its name and the default, even if the clock went back. A version that has
+        been the default becomes it again only with `make_default`. `Registrant.change` may forbid either.
         """
+        ...
+
+    async def default_version(self, name: str) -> DefaultVersion | None:
+        """Return a name's default version and its owner."""
         ...
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
@@ -252,15 +263,17 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         """List definitions, newest first, in a stable order. Contents are large, so keep `limit` small."""
         ...
 
-    async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None) -> None:
+    async def put_participant(
+        self, participant: ParticipantRow, instance: InstanceRow | None, audit: AuditEntry | None = None
+    ) -> None:
         """Upsert a participant, keeping its `created_time`, and one instance. None (static) removes all instances."""
         ...
 
-    async def remove_participant(self, participant: str) -> None:
+    async def remove_participant(self, participant: str, audit: AuditEntry | None = None) -> None:
         """Remove a participant and its instances, if it exists."""
         ...
 
-    async def remove_instance(self, participant: str, instance_id: str) -> None:
+    async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         """Remove an instance, if it exists."""
         ...
 

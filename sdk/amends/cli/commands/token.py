@@ -18,12 +18,13 @@ Names = list[str] | None
 
 
 @token_commands.command()
-def create(
+def create(  # noqa: PLR0913 - one option for each grant
     name: Annotated[str, typer.Argument(help="The principal's name, as the audit log shows it.")],
     *,
     role: Annotated[list[str], typer.Option(metavar="NAME", help="viewer, initiator, operator or participant.")],
     definitions: Annotated[Names, typer.Option(metavar="NAME", help="Sagas that an initiator may run.")] = None,
     calls: Annotated[Names, typer.Option(metavar="SERVICE", help="Services that an initiator may call.")] = None,
+    saga_ids: Annotated[Names, typer.Option(metavar="ID", help="Saga ids to reserve for an initiator.")] = None,
     participants: Annotated[
         Names, typer.Option(metavar="NAME", help="Names that a participant may register. Default: its own.")
     ] = None,
@@ -47,6 +48,7 @@ def create(
         roles=roles,
         definitions=_split(definitions),
         calls=_split(calls),
+        saga_ids=_split(saga_ids),
         participants=_split(participants) or ([name] if "participant" in roles else []),
         serves=_split(serves),
         expires=now + read_duration("--expires-in", expires_in) if expires_in else None,

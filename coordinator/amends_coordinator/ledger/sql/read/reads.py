@@ -45,6 +45,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
 )
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
+from amends_coordinator.ports.ledger.defaults import DefaultVersion
 from amends_coordinator.ports.ledger.waiting import ON_HOLD
 
 if TYPE_CHECKING:
@@ -337,13 +338,16 @@ def count_by_state(connection: Connection) -> dict[SagaState, int]:
     return {SagaState(state): count for state, count in rows if state in known}
 
 
+_DEFAULT_FIRST = tuple(schema.saga_definition.c[name].desc() for name in ("default_rank", "created_time", "version"))
+
+
 def get_definition(connection: Connection, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
     """Return the given or the default version. Raises `UnreadableDefinitionError` if its row is corrupt."""
     table = schema.saga_definition
     statement = select(table).where(table.c.name == name)
     if version is not None:
         statement = statement.where(table.c.version == version)
-    statement = statement.order_by(table.c.default_rank.desc(), table.c.created_time.desc(), table.c.version.desc())
+    statement = statement.order_by(*_DEFAULT_FIRST)
     try:
         row = connection.execute(statement.limit(1)).mappings().first()
         if row is not None:
@@ -354,6 +358,14 @@ def get_definition(connection: Connection, name: str, version: DefinitionVersion
         if problem is None:
             raise
         raise UnreadableDefinitionError(name, version or "", problem) from error
+
+
+def default_version(connection: Connection, name: str) -> tuple[DefaultVersion | None, int]:
+    """Return a name's default version and its rank."""
+    table = schema.saga_definition
+    statement = select(table.c.version, table.c.default_owner, table.c.default_rank).where(table.c.name == name)
+    row = connection.execute(statement.order_by(*_DEFAULT_FIRST).limit(1)).first()
+    return (None, 0) if row is None else (DefaultVersion(row.version, row.default_owner), row.default_rank)
 
 
 def list_definitions(

@@ -6,6 +6,7 @@ that lock, it writes nothing and raises `SagaLockedError`, so the writer is neve
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from contextlib import suppress
 from threading import Lock
@@ -210,6 +211,25 @@ def _change_saga(connection: Connection, saga_id: SagaId, changes: dict[str, obj
 def is_audited(connection: Connection, audit: AuditEntry) -> bool:
     entries = schema.audit_entry
     return bool(connection.execute(select(func.count()).where(entries.c.id == audit.id)).scalar())
+
+
+def record_audit(connection: Connection, audit: AuditEntry | None) -> None:
+    """Write an entry once. It loses a `saga_id` that no saga has."""
+    if audit is None or is_audited(connection, audit):
+        return
+    if audit.saga_id is not None and not _lock_for_reference(connection, audit.saga_id):
+        audit = dataclasses.replace(audit, saga_id=None)
+    put_audit(connection, audit)
+
+
+def _lock_for_reference(connection: Connection, saga_id: SagaId) -> bool:
+    """Return whether a saga exists. Raises `SagaLockedError` if the foreign key's check would wait for its row."""
+    found = select(schema.saga.c.id).where(schema.saga.c.id == saga_id)
+    if connection.execute(found.with_for_update(read=True, key_share=True, skip_locked=True)).first():
+        return True
+    if connection.execute(found).first():
+        raise SagaLockedError(f"saga {saga_id}: another session keeps its row locked")
+    return False
 
 
 def put_audit(connection: Connection, audit: AuditEntry) -> None:

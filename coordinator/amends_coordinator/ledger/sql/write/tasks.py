@@ -34,8 +34,9 @@ from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED
 from amends_coordinator.ledger.sql.read import reads
-from amends_coordinator.ledger.sql.write.commands import put_dead_letter
+from amends_coordinator.ledger.sql.write.commands import put_dead_letter, record_audit
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
+from amends_coordinator.ports.ledger.defaults import ANONYMOUS, OPERATOR, Registrant
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, from_column
 
 if TYPE_CHECKING:
@@ -50,6 +51,9 @@ if TYPE_CHECKING:
 
 MARKED_PER_CLAIM = 1_000
 """A claim ends after it has marked this many sagas as large, so that its transaction stays short."""
+
+NEVER_DEFAULT = -1
+"""The rank of a version whose registrant was not allowed to replace the default."""
 
 
 def claim(
@@ -157,9 +161,14 @@ def reschedule_future(connection: Connection, now: Instant) -> None:
 
 
 def put_definition(
-    connection: Connection, dialect: SqlDialect, definition: StoredDefinition, *, make_default: bool = False
+    connection: Connection,
+    dialect: SqlDialect,
+    definition: StoredDefinition,
+    *,
+    make_default: bool = False,
+    registrant: Registrant = ANONYMOUS,
 ) -> StoredDefinition:
-    """Implement `Ledger.put_definition`. A new version takes the top rank and wins the tie by being newest."""
+    """Implement `Ledger.put_definition`. A new default takes the top rank, and the newest version wins a tie."""
     table = schema.saga_definition
     newest = skipping_corrupt_times(
         connection, "definitions", lambda time_check: _newest_time(connection, definition.name, time_check)
@@ -170,14 +179,18 @@ def put_definition(
         "content": definition.content,
         "created_time": definition.created_time if newest is None else max(definition.created_time, newest + 1),
     }
-    same_name = table.c.name == definition.name
-    ranks = select(func.coalesce(func.max(table.c.default_rank), 0)).where(same_name)
-    # A separate query, because Citus refuses a subquery in an INSERT's values.
-    connection.execute(dialect.insert_new(table), row | {"default_rank": connection.execute(ranks).scalar_one()})
-    if make_default:
-        top_rank = ranks.correlate(None).scalar_subquery()
-        chosen = update(table).where(same_name, table.c.version == definition.version)
-        connection.execute(chosen.values(default_rank=top_rank + 1))
+    this = (table.c.name == definition.name, table.c.version == definition.version)
+    rank = connection.execute(select(table.c.default_rank).where(*this)).scalar()
+    current, top_rank = reads.default_version(connection, definition.name)
+    change = registrant.change(
+        definition, current, is_new=rank is None, wants_default=make_default or rank in (None, NEVER_DEFAULT)
+    )
+    connection.execute(dialect.insert_new(table), row | {"default_rank": NEVER_DEFAULT})
+    if change.becomes_default:
+        # The larger step lets an operator win against an initiator that registers at another node at the same time.
+        rank = top_rank + (2 if registrant.owner == OPERATOR else 1)
+        connection.execute(update(table).where(*this).values(default_rank=rank, default_owner=registrant.owner))
+    record_audit(connection, change.audit)
     stored = reads.get_definition(connection, definition.name, definition.version)
     if stored is None:
         raise LookupError(f"definition {definition.name} {definition.version} is missing after its insert")

@@ -1,0 +1,71 @@
+"""Audit entries for registrations and disclosures. `engine.commands` writes those of operator commands."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from typing import TYPE_CHECKING, NamedTuple
+
+from cachetools import LRUCache
+
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.ports.ledger import AuditEntry
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger import Ledger
+
+REMEMBERED_SAGAS = 100_000
+
+
+def audit_entry(verb: str, actor: str, now: Instant, **details: object) -> AuditEntry:
+    """Return an entry that is about no saga."""
+    return _entry(verb, actor, now, None, details)
+
+
+def _entry(verb: str, actor: str, now: Instant, saga_id: str | None, details: dict[str, object]) -> AuditEntry:
+    return AuditEntry(
+        id=secrets.token_hex(16),
+        saga_id=SagaId(saga_id) if saga_id else None,
+        dead_letter_id=None,
+        verb=verb,
+        actor=actor,
+        claimed_actor="",
+        reason="",
+        details=json.dumps(details),
+        created_time=now,
+    )
+
+
+class AuditLog:
+    """The audit log of one node. `seen` holds the principals and sagas whose results need no further entry."""
+
+    def __init__(self, ledger: Ledger, clock: Clock) -> None:
+        self.ledger, self.clock = ledger, clock
+        self.seen: LRUCache[tuple[str, str], bool] = LRUCache(REMEMBERED_SAGAS)
+
+
+class CallAudit(NamedTuple):
+    """Audits one authenticated call. A disclosure is stored first, so a ledger error keeps the data back."""
+
+    log: AuditLog
+    verb: str
+    actor: str
+
+    def entry(self, **details: object) -> AuditEntry:
+        """Return an entry for the caller to write together with its change."""
+        return audit_entry(self.verb, self.actor, self.log.clock.now(), **details)
+
+    async def reveal(self, saga_id: str, **details: object) -> None:
+        """Record a request for unmasked payloads."""
+        await self._write(saga_id, {"disclosed": "redacted fields", **details})
+
+    async def results(self, saga_id: str, *, is_own: bool) -> None:
+        """Record access to a saga's unmasked results. A client polls and adds many steps, so a node records it once."""
+        if not (is_own or self.log.seen.get((self.actor, saga_id))):
+            await self._write(saga_id, {"disclosed": "results"})
+        self.log.seen[self.actor, saga_id] = True
+
+    async def _write(self, saga_id: str, details: dict[str, object]) -> None:
+        await self.log.ledger.put_audit(_entry(self.verb, self.actor, self.log.clock.now(), saga_id, details))

@@ -1,0 +1,42 @@
+"""Answers questions about the grants of all principals, not only the caller's."""
+
+from __future__ import annotations
+
+import time
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator
+
+    from amends_coordinator.auth.principals import AuthFile, Entry
+
+
+class Grants:
+    """Implements `ParticipantGrants` on the current auth file."""
+
+    def __init__(self, current: Callable[[], AuthFile]) -> None:
+        self._current = current
+
+    def may_serve(self, participant: str, served: Collection[str], service: str) -> bool:
+        if not served:
+            return any(each.grants("serves", service) for each in self._reserving(participant))
+        named = (each for each in self._valid() if each.grants("participants", participant))
+        registrants = [each for each in named if any(each.grants("serves", other) for other in served)]
+        return bool(registrants) and all(each.grants("serves", service) for each in registrants)
+
+    def reserves(self, participant: str) -> bool:
+        return any(self._reserving(participant))
+
+    def _reserving(self, participant: str) -> Iterator[Entry]:
+        for entry in self._valid():
+            if any(pattern != "*" and fnmatchcase(participant, pattern) for pattern in entry.participants):
+                yield entry
+
+    def reserves_saga_id(self, saga_id: str) -> bool:
+        """Whether any `saga_ids` grant covers an id. An expired one counts, so that no id is lost before a renewal."""
+        return any(each.grants("saga_ids", saga_id) for each in self._current().with_saga_ids)
+
+    def _valid(self) -> Iterator[Entry]:
+        now_s = time.time()
+        return (each for each in self._current().entries if not each.is_expired(now_s))

@@ -1,0 +1,66 @@
+"""Decides what a registration does to the default version of a definition, and what the audit log records."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import DefinitionVersion
+    from amends_coordinator.core.model.plan import StoredDefinition
+    from amends_coordinator.ports.ledger.records import AuditEntry
+
+OPERATOR = "role:operator"
+"""The owner of a default version that an operator chose. No principal has this name."""
+
+
+class DefaultVersion(NamedTuple):
+    """A name's default version. `owner` is `OPERATOR`, an initiator's name, or empty if it was not authenticated."""
+
+    version: DefinitionVersion
+    owner: str
+
+
+class DefaultChange(NamedTuple):
+    """Whether the registered version becomes the default, and the entry to write in the same transaction."""
+
+    becomes_default: bool
+    audit: AuditEntry | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Registrant:
+    """Who registers a definition.
+
+    Attributes:
+        owner: See `DefaultVersion`.
+        audit: The entry to write if anything changes. `change` fills in its details.
+        may_replace: False if the default version must stay as it is.
+    """
+
+    owner: str = ""
+    audit: AuditEntry | None = None
+    may_replace: bool = True
+
+    def change(
+        self, definition: StoredDefinition, current: DefaultVersion | None, *, is_new: bool, wants_default: bool
+    ) -> DefaultChange:
+        """Decide inside the transaction, because an operator may have chosen `current` since the API checked it."""
+        is_protected = current is not None and current.owner == OPERATOR and self.owner not in ("", OPERATOR)
+        is_allowed = current is None or (self.may_replace and not is_protected)
+        becomes_default = wants_default and is_allowed and current != DefaultVersion(definition.version, self.owner)
+        # Without authentication every SDK client registers its sagas, so only a replaced default is worth an entry.
+        replaces = becomes_default and current is not None and current.version != definition.version
+        if self.audit is None or not (replaces or (self.owner and (is_new or becomes_default))):
+            return DefaultChange(becomes_default, None)
+        details = {
+            "name": definition.name,
+            "version": definition.version,
+            "made_default": becomes_default,
+            "previous_default": "" if current is None else current.version,
+        }
+        return DefaultChange(becomes_default, replace(self.audit, details=json.dumps(details)))
+
+
+ANONYMOUS = Registrant()
