@@ -154,7 +154,7 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example 
 		--workers $(WORKERS) $(ARGS)
 
 .PHONY: fuzz
-fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to a coordinator on both databases
+fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to both databases, with and without authentication
 	@$(RUN)/python -m tests.fuzz $(ARGS)
 
 .PHONY: agent-trees
