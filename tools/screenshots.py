@@ -33,11 +33,12 @@ def main() -> None:
     parser.add_argument("url", help="the console's URL")
     parser.add_argument("--out", type=Path, default=Path("build/screenshots"))
     parser.add_argument("--theme", choices=("light", "dark"), default="light")
+    parser.add_argument("--width", type=int, default=1440, help="the window's width in pixels")
     options = parser.parse_args()
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
         page = browser.new_page(
-            base_url=options.url, viewport={"width": 1440, "height": 1030}, color_scheme=options.theme
+            base_url=options.url, viewport={"width": options.width, "height": 1030}, color_scheme=options.theme
         )
         for name, path in PAGES.items():
             page.goto(path)

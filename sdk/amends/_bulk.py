@@ -18,6 +18,7 @@ import grpc
 
 from amends import errors
 from amends._channel import Backoff
+from amends._formats import micros
 from amends.v1.operator_service_pb2 import (
     DeadLetterGroup,
     ListDeadLettersRequest,
@@ -105,8 +106,11 @@ class BulkRun:
         self._by_saga: dict[str, list[str]] = {}
         self.progress = BulkProgress()
 
-    async def select(self, filters: ListDeadLettersRequest) -> Sequence[DeadLetterGroup]:
-        """List the open dead letters that match, set `progress.total` and return their groups."""
+    async def select(self, filters: ListDeadLettersRequest, *, until_us: int = 0) -> Sequence[DeadLetterGroup]:
+        """List the open dead letters that match, set `progress.total` and return their groups.
+
+        The run leaves out dead letters that were opened after the groups were counted, or after `until_us`.
+        """
         request = deepcopy(filters)
         request.closed_too, request.detailed_groups = False, True
         request.page_size, request.page_token = PAGE_SIZE, ""
@@ -114,11 +118,13 @@ class BulkRun:
         while True:
             page = await self._call(self._operator.ListDeadLetters, request)
             groups += page.groups
-            if any(not group.definition_name for group in page.groups):
+            if any(not group.definition_name or (request.without_method and group.method) for group in page.groups):
                 raise OutdatedCoordinatorError("this coordinator ignores dead-letter filters; upgrade it first")
-            for letter in page.dead_letters:
+            until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
+            letters = [each for each in page.dead_letters if not until_us or micros(each.open_time) <= until_us]
+            for letter in letters:
                 self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
-            self.progress.total += len(page.dead_letters)
+            self.progress.total += len(letters)
             if not page.next_page_token:
                 return groups
             request.page_token = page.next_page_token

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.timestamp_pb2 import Timestamp
+
+from amends.v1.saga_pb2 import Saga
 
 LONGEST_TEXT = 160
 LONGEST_NAME = 64
@@ -57,6 +61,26 @@ def cut(text: str, longest: int = LONGEST_TEXT) -> str:
     """Escape text and truncate it to `longest` characters."""
     line = escape(text[: longest + 1])
     return line if len(line) <= longest else line[: longest - 3] + "..."
+
+
+def cut_middle(text: str, longest: int, dots: str = "...") -> str:
+    """Shorten a name in the middle, because ids and step names often differ only at the end."""
+    if len(text) <= longest:
+        return text
+    tail = (longest - len(dots)) // 2
+    return text[: longest - len(dots) - tail] + dots + text[len(text) - tail :]
+
+
+def some_of(names: Sequence[str], count: int = 3) -> str:
+    """List the first names, and count the rest."""
+    shown = ", ".join(names[:count])
+    return f"{shown} and {len(names) - count:,} more" if len(names) > count else shown
+
+
+def trace_id_of(saga: Saga) -> str:
+    """Return the id of the saga's exported trace, or else that of its starter's sampled trace, or ""."""
+    starter = re.match(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-([0-9a-f]{2})", saga.traceparent)
+    return saga.trace_id or (starter[1] if starter and int(starter[2], 16) & 1 else "")
 
 
 def escape(text: str) -> str:

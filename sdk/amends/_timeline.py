@@ -5,6 +5,7 @@ Times are microseconds since the Unix epoch. An unfinished span extends to the e
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -12,6 +13,7 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends._formats import enum_word, instant, micros
+from amends._summary import Fold, Summary
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,
     DIRECTION_COMPENSATION,
@@ -88,12 +90,20 @@ class Lane:
     """Empty for the whole saga."""
     kind: Kind
     number: str
-    """The attempt number, such as "#2" or "#3-37", or "!" for a dead letter."""
+    """The attempt number, such as "#2" or "#3-37", "!" for a dead letter, or a fold's size such as "x40"."""
     spans: tuple[Span, ...] = ()
     duration_us: int | None = None
     note: str
     """The outcome, or what the lane is waiting for."""
     mark: Mark | None = None
+    fold: Fold | None = None
+    hides_attempts: bool = False
+    """Whether the ledger has attempts that share this lane."""
+
+    @property
+    def start(self) -> int:
+        """When the interval that `duration_us` measures begins. The lane must have a span."""
+        return max(span.end for span in self.spans) - (self.duration_us or 0)
 
 
 def intent_state(intent: Intent) -> str:
@@ -102,19 +112,40 @@ def intent_state(intent: Intent) -> str:
     return "SLEEPING" if is_sleeping else enum_word(Intent.State.DESCRIPTOR, intent.state)
 
 
-def lanes_of(saga: Saga, end: int) -> Iterator[Lane]:
-    """Yield the lanes of each intent, followed by those of its dead letters."""
-    letters = list(saga.dead_letters)
-    for intent in saga.intents:
-        yield from _intent_lanes(intent, end)
-        own = [letter for letter in letters if (letter.step, letter.direction) == (intent.step, intent.direction)]
-        yield from (_dead_letter_lane(letter, end) for letter in own)
-        letters = [letter for letter in letters if letter not in own]
-    yield from (_dead_letter_lane(letter, end) for letter in letters)
+def lanes_of(summary: Summary, end: int) -> Iterator[Lane]:
+    """Yield the lanes of each row, followed by those of its dead letters."""
+    letters = defaultdict[tuple[str, int], list[DeadLetter]](list)
+    for letter in summary.letters:
+        letters[letter.step, letter.direction].append(letter)
+    for row in summary.rows:
+        if isinstance(row, Fold):
+            yield _fold_lane(row, end)
+        else:
+            yield from _intent_lanes(row, end, expanded=row.step in summary.expanded)
+            yield from (_dead_letter_lane(letter, end) for letter in letters.pop((row.step, row.direction), ()))
+    yield from (_dead_letter_lane(letter, end) for rest in letters.values() for letter in rest)
 
 
-def _intent_lanes(intent: Intent, end: int) -> Iterator[Lane]:
-    first, between, last = _split_attempts(intent)
+def _fold_lane(fold: Fold, end: int) -> Lane:
+    """Build one bar from the first start to the last end."""
+    first = fold.intents[0]
+    calls = [_call(intent, attempt, end) for intent in fold.intents for attempt in intent.attempts]
+    begin, finish = min((call.begin for call in calls), default=0), max((call.end for call in calls), default=0)
+    mark = calls[-1].mark if calls else None
+    return Lane(
+        step=fold.name,
+        kind=_kind(first),
+        number=f"x{len(fold.intents)}",
+        spans=(Span(_kind(first), begin, finish, mark),) if calls else (),
+        duration_us=finish - begin if calls else None,
+        note=intent_state(first).lower().replace("_", " "),
+        mark=mark,
+        fold=fold,
+    )
+
+
+def _intent_lanes(intent: Intent, end: int, *, expanded: bool) -> Iterator[Lane]:
+    first, between, last = split_attempts(intent, expanded=expanded)
     before: Attempt | None = None
     for attempt in first:
         yield _attempt_lane(intent, before, attempt, end)
@@ -130,10 +161,10 @@ def _intent_lanes(intent: Intent, end: int) -> Iterator[Lane]:
         yield _wait_lane(intent, before, end)
 
 
-def _split_attempts(intent: Intent) -> tuple[Sequence[Attempt], Sequence[Attempt], Sequence[Attempt]]:
+def split_attempts(intent: Intent, *, expanded: bool) -> tuple[Sequence[Attempt], Sequence[Attempt], Sequence[Attempt]]:
     """Split the attempts into the first few, the collapsed middle, and the last few."""
     kept = list(intent.attempts)
-    if len(kept) > MAX_LANES:
+    if len(kept) > MAX_LANES and not expanded:
         return kept[:FIRST], kept[FIRST:-LAST], kept[-LAST:]
     if not intent.attempts_left_out:
         return kept, [], []
@@ -180,6 +211,7 @@ def _collapsed_lane(
         spans=(Span(Kind.WAIT, begin, max(begin, finish)), *calls),
         duration_us=max(0, finish - begin),
         note=f"{count} attempts",
+        hides_attempts=bool(attempts),
     )
 
 
@@ -203,12 +235,16 @@ def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
         step=intent.step,
         kind=_kind(intent),
         number=""
-        if is_sleep or intent.state in _WITHOUT_ATTEMPT
+        if is_sleep or intent.state in _WITHOUT_ATTEMPT or _is_dropped_fan_out(intent)
         else f"#{intent.attempt_count + 1 if before is None else before.number + 1}",
         spans=() if span is None else (span,),
         duration_us=None if span is None else span.end - span.begin,
         note=note,
     )
+
+
+def _is_dropped_fan_out(intent: Intent) -> bool:
+    return intent.state == Intent.STATE_DROPPED and intent.direction == DIRECTION_ACTION and not intent.method
 
 
 def _has_waited(intent: Intent) -> bool:
@@ -271,12 +307,13 @@ class Timeline:
         return {self.begin, self.end, *(span.begin for span in spans), *(span.end for span in spans)}
 
 
-def timeline(saga: Saga, now: int) -> Timeline:
+def timeline(saga: Saga, now: int, summary: Summary | None = None) -> Timeline:
     """Build a saga's timeline. Unfinished spans extend to `now`, or further if the coordinator's clock is ahead."""
     known = [micros(time) for time in _times(saga)]
     end = max([*known, now] if _is_active(saga) or not known else known)
     begin = min([*known, end])
-    return Timeline(tuple(lanes_of(saga, end)), tuple(_node_changes(saga)), begin, end)
+    lanes = lanes_of(summary or Summary(tuple(saga.intents), tuple(saga.dead_letters)), end)
+    return Timeline(tuple(lanes), tuple(_node_changes(saga)), begin, end)
 
 
 def _is_active(saga: Saga) -> bool:

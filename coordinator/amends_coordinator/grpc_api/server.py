@@ -340,8 +340,9 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         payload_limit_bytes=payload_limit_bytes,
         propagators=propagators,
     )
+    limit = payload_limit_bytes
     sagas = SagaService(
-        payload_limit_bytes=payload_limit_bytes,
+        payload_limit_bytes=limit,
         reader=reader,
         commands=commands,
         ledger=ledger,
@@ -351,15 +352,14 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         client_driven=client_driven,
         clock=clock,
     )
-    operators = OperatorService(
-        commands=commands, ledger=ledger, definitions=definitions, payload_limit_bytes=payload_limit_bytes
-    )
+    operators = OperatorService(commands=commands, ledger=ledger, definitions=definitions, payload_limit_bytes=limit)
     participants = RegistryService(
-        registry=registry, statics=statics, payload_limit_bytes=payload_limit_bytes, development=development
+        registry=registry, statics=statics, payload_limit_bytes=limit, development=development
     )
-    servicers = (sagas, participants, operators)
-    public = [
-        service_handler(service, servicer, boundary)
-        for service, servicer in zip(PUBLIC_SERVICES, servicers, strict=True)
-    ]
-    return [*public, StartStreams(starts, boundary, client_driven=client_driven, admit=admit).handler()]
+    streams = StartStreams(starts, boundary, client_driven=client_driven, admit=admit).handler()
+    return [*_public_handlers(boundary, sagas, participants, operators), streams]
+
+
+def _public_handlers(boundary: RequestBoundary, *servicers: object) -> list[grpc.GenericRpcHandler]:
+    pairs = zip(PUBLIC_SERVICES, servicers, strict=True)
+    return [service_handler(service, servicer, boundary) for service, servicer in pairs]

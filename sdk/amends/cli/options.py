@@ -12,11 +12,13 @@ import typer
 from google.protobuf.descriptor import EnumDescriptor
 
 from amends._formats import cut, parse_enum
+from amends._letter_groups import NONE
 from amends.cli.errors import USAGE, CommandError
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest
 from amends.v1.saga_pb2 import DeadLetter, Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
+TRACE_URL = "AMENDS_CONSOLE_TRACE_URL"
 DEFAULT_LIMIT = 50
 MAX_DURATION_S = 36_500 * 86_400
 UNITS_S = {
@@ -86,13 +88,23 @@ def saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
     return request
 
 
+AllCalls = Annotated[bool, typer.Option("--all", help="Show every call and attempt instead of a summary.")]
+Steps = Annotated[
+    list[str] | None,
+    typer.Option("--step", metavar="NAME", help="Show this step or fan-out in full. Takes * and ?. Repeatable."),
+]
+TraceUrl = Annotated[str, typer.Option(envvar=TRACE_URL, metavar="URL", help="Link to traces. {trace_id} is replaced.")]
+
+
 def _letter_filters(
     *,
     saga: Annotated[str | None, typer.Option(metavar="ID", help="Of this saga.")] = None,
     participant: Annotated[str | None, typer.Option(metavar="NAME", help="Of calls to this participant.")] = None,
     step: Annotated[str | None, typer.Option(metavar="NAME", help="Of this step.")] = None,
     definition: Annotated[str | None, typer.Option(metavar="NAME", help="Of sagas with this definition.")] = None,
-    method: Annotated[str | None, typer.Option(metavar="NAME", help="Of calls to package.Service/Method.")] = None,
+    method: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Of package.Service/Method, or - for none.")
+    ] = None,
     cause: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="With this reason, such as budget-spent. Repeatable.")
     ] = None,
@@ -103,9 +115,10 @@ def _letter_filters(
         participant=participant,
         step=step,
         definition_name=definition,
-        method=method or "",
+        method="" if method == NONE else method or "",
+        without_method=method == NONE,
         reasons=[read_enum("--cause", DeadLetter.Reason.DESCRIPTOR, name) for name in cause or []],
-        last_status_code=status and status.upper().replace("-", "_"),
+        last_status_code="" if status == NONE else status and status.upper().replace("-", "_"),
         detailed_groups=True,
     )
 

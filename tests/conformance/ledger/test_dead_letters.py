@@ -52,9 +52,11 @@ async def test_dead_letters_are_filtered_and_grouped(ledger: Ledger) -> None:
         (METHOD, DeadLetterReason.BUDGET_SPENT, "UNAVAILABLE", 3, after(0)),
         (METHOD, DeadLetterReason.REFUSED, "NOT_FOUND", 1, after(1)),
     ]
+    assert [each.newest_time for each in groups] == [after(2), after(1)]
     for wanted, expected in (
         (LetterFilter(saga_id=SagaId("order-1")), {"order-1"}),
         (LetterFilter(reasons=frozenset({DeadLetterReason.REFUSED})), {"order-7"}),
+        (LetterFilter(without_method=True), set[str]()),
         (LetterFilter(method=METHOD), {"order-0", "order-1", "order-2", "order-7"}),
         (LetterFilter(method="shop.v1.ShopService/Other"), set[str]()),
     ):

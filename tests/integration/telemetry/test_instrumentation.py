@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
@@ -209,8 +210,9 @@ async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink):
             await asyncio.gather(*(request(coordinator.client) for _ in range(3)))
         assert coordinator.client._transport.batcher.is_streaming
         with app.span("request"):
-            async with coordinator.client.open("slow", idle_timeout=timedelta(seconds=1)):
-                await asyncio.sleep(0.4)  # one heartbeat
+            async with coordinator.client.open("slow", idle_timeout=timedelta(seconds=4)):
+                end_s = time.monotonic() + 1.2
+                await eventually(lambda: time.monotonic() > end_s, what="a heartbeat is due")
         await sink.trace("s20", span_count=3)
     finally:
         await running.__aexit__(None, None, None)

@@ -193,7 +193,7 @@ def test_names_are_truncated_and_escaped() -> None:
     saga.intents[1].step = "\x1b[31mpay"
     text = plain(drawn(saga).lines())
     assert "\\x1b[31mpay" in text
-    assert "reserve_the_seat_at… → #1" in text
+    assert "reserve_th…e_theatre → #1" in text
     assert "|\\x1b[2J" in text
 
 

@@ -14,9 +14,8 @@ from amends._channel import check_target
 from amends.cli.connection import DEFAULT_COORDINATOR, SET_ADDRESS, Coordinator
 from amends.cli.console.config import DEFAULT_PORT, Config
 from amends.cli.errors import CommandError
+from amends.cli.options import TRACE_URL, TraceUrl
 from amends.errors import CredentialsError, InvalidAddressError
-
-TRACE_URL = "AMENDS_CONSOLE_TRACE_URL"
 
 
 def has_console_extra() -> bool:
@@ -28,9 +27,7 @@ def console(
     host: Annotated[str, typer.Option(help="The address to listen on.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65_535, help="The port. 0 picks a free one.")] = DEFAULT_PORT,
     public_url: Annotated[str, typer.Option(metavar="URL", help="The URL of the console's TLS proxy.")] = "",
-    trace_url: Annotated[
-        str, typer.Option(envvar=TRACE_URL, metavar="URL", help="Link to traces. {trace_id} is replaced.")
-    ] = "",
+    trace_url: TraceUrl = "",
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Serve other machines without HTTPS or authentication.")
     ] = False,

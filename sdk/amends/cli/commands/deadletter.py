@@ -1,7 +1,9 @@
 """The `amends deadletter` commands."""
 
 import asyncio
+import shlex
 import sys
+from collections.abc import Iterable, Iterator
 from typing import Annotated
 
 import typer
@@ -10,7 +12,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemaining
 from rich.text import Text
 
 from amends._bulk import DEFAULT_RATE_PER_S, RESOLVE_TIMEOUT_S, BulkProgress, BulkRun, Command, OutdatedCoordinatorError
-from amends._formats import LONGEST_NAME, cut, enum_word, instant
+from amends._formats import LONGEST_NAME, cut, enum_word, escape, instant, some_of
+from amends._letter_groups import NONE, by_cause
 from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.errors import USAGE, CommandError
 from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, read_enum, with_letter_filters
@@ -42,14 +45,14 @@ def list_dead_letters(
     limit: Annotated[int, typer.Option(min=1, max=1_000, help="Maximum number of dead letters.")] = DEFAULT_LIMIT,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """List open dead letters, oldest first. A count per cause precedes the list."""
+    """List open dead letters, oldest first. A count per method and cause precedes the list."""
     request.closed_too, request.page_size = closed, limit
     page = call(coordinator, lambda api: api.operator.ListDeadLetters, request)
     if not page.dead_letters:
         typer.echo("no dead letters" if closed else "no open dead letters", err=True)
         return
     titles = ["DEAD LETTER", "SAGA", "CALL", "REASON", "OPENED", "ERROR"]
-    print_lines([*map(_group_line, page.groups), Text(), *columns(titles, [*map(_cells, page.dead_letters)])])
+    print_lines([*_group_lines(page.groups), Text(), *columns(titles, [*map(_cells, page.dead_letters)])])
     if page.next_page_token:
         typer.echo(f"these are the oldest {limit}; --limit shows more", err=True)
     if not all(letter.HasField("close_time") for letter in page.dead_letters):
@@ -144,7 +147,7 @@ async def _run_bulk(
     async with connect(coordinator) as api:
         try:
             run = BulkRun(api, command, rate_per_s=rate)
-            print_lines(map(_group_line, await run.select(filters)))
+            print_lines(_group_lines(await run.select(filters)))
         except (ValueError, OutdatedCoordinatorError) as error:
             raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
         if dry_run:
@@ -192,22 +195,19 @@ def _report(letter_id: str, result: str, saga: Saga) -> None:
     typer.echo(f"saga {cut(saga.saga_id)} is {saga_state(saga)}; see `amends saga get {cut(saga.saga_id)}`")
 
 
-def _group_line(group: pb.DeadLetterGroup) -> Text:
-    """Render a count such as "412 of PaymentsService/Void, UNAVAILABLE"."""
-    is_effect = group.reason in (
-        DeadLetter.REASON_OUTCOME_UNKNOWN,
-        DeadLetter.REASON_LATE_REPORT,
-        DeadLetter.REASON_TERMINATED,
-    )
-    other = "client effects" if is_effect else "whole sagas"
-    line = Text(f"{group.dead_letter_count:>5} ", BAD)
-    line.append(f"of {cut(group.method.rpartition('.')[2], 2 * LONGEST_NAME) or other}")
-    if group.last_status_code:
-        line.append(f", {cut(group.last_status_code, LONGEST_NAME)}")
-    line.append(f"  {enum_word(DeadLetter.Reason.DESCRIPTOR, group.reason)}", QUIET)
-    line.append(f"  since {instant(group.oldest_open_time)}", QUIET)
-    names = {"participant": group.participant, "step": group.step, "definition": group.definition_name}
-    return line.append("".join(f"  {title} {cut(name)}" for title, name in names.items() if name))
+def _group_lines(detailed: Iterable[pb.DeadLetterGroup]) -> Iterator[Text]:
+    """Render counts such as "412 of PaymentsService/Void, UNAVAILABLE", each with the filters that select it."""
+    for group in by_cause(detailed):
+        line = Text(f"{group.count:>5} ", BAD)
+        line.append(f"of {cut(group.subject, 2 * LONGEST_NAME)}")
+        if group.status_code:
+            line.append(f", {cut(group.status_code, LONGEST_NAME)}")
+        line.append(f"  {group.reason}  since {instant(group.oldest_time)}", QUIET)
+        names = {"participant": group.participants, "step": group.steps, "definition": group.definitions}
+        line.append("".join(f"  {title} {escape(some_of(each))}" for title, each in names.items() if each))
+        cause = group.reason.lower().replace("_", "-")
+        filters = ("--method", group.method or NONE, "--cause", cause, "--status", group.status_code or NONE)
+        yield line.append(f"  ({escape(shlex.join(filters))})", QUIET)
 
 
 def _cells(letter: DeadLetter) -> list[Text]:

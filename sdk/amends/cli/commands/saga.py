@@ -9,14 +9,25 @@ import typer
 
 from amends._client.handle import wait_for_outcome
 from amends._formats import cut
+from amends._summary import matches
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.errors import CommandError
-from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, read_labels, with_filters
+from amends.cli.options import (
+    DEFAULT_LIMIT,
+    AllCalls,
+    Reason,
+    Steps,
+    TraceUrl,
+    command_group,
+    login_name,
+    read_labels,
+    with_filters,
+)
 from amends.cli.payloads import SagaEncoder, pack_payload, read_payload
 from amends.cli.render.rows import saga_rows
 from amends.cli.render.show import console, print_lines, saga_state
-from amends.cli.render.views import SagaDetail
+from amends.cli.render.views import Display, SagaDetail
 from amends.errors import CoordinatorUnavailableError
 from amends.keys import new_saga_id
 from amends.v1.operator_service_pb2 import RunSagaNowRequest, TerminateSagaRequest
@@ -93,22 +104,31 @@ def get(
     saga_id: SagaId,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including payloads.")] = False,
     follow: Annotated[bool, typer.Option("--follow", help="Show each change. Exit with 0 only on commit.")] = False,
+    *,
+    all_calls: AllCalls = False,
+    steps: Steps = None,
+    trace_url: TraceUrl = "",
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Show a saga's steps, attempts and timeline.
+    """Show a saga's steps, attempts and timeline. A large saga is summarized.
 
     With --follow and --json, each change is one line of JSON.
     """
+    display = Display(["*"] if all_calls else steps or (), trace_url)
     if follow:
-        raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, as_json=as_json)))
+        raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, display, as_json=as_json)))
 
     async def show() -> None:
         async with connect(coordinator) as api:
             saga = await api.get(saga_id)
             if as_json:
                 typer.echo(await SagaEncoder(api).encode(saga, indent=2))
-            else:
-                console().print(SagaDetail(saga))
+                return
+            if unknown := [
+                name for name in steps or () if not any(matches(each.step, [name]) for each in saga.intents)
+            ]:
+                raise CommandError(f"Invalid --step: saga {saga_id} has no calls of {cut(', '.join(unknown))}.")
+            console().print(SagaDetail(saga, display))
 
     asyncio.run(show())
 

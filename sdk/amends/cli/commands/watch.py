@@ -13,9 +13,9 @@ from amends._client.handle import watch_saga
 from amends._client.transport import Outage
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
 from amends.cli.errors import CommandError
-from amends.cli.options import DEFAULT_LIMIT, with_filters
+from amends.cli.options import DEFAULT_LIMIT, AllCalls, Steps, TraceUrl, with_filters
 from amends.cli.payloads import SagaEncoder
-from amends.cli.render.views import open_view
+from amends.cli.render.views import Display, open_view
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
@@ -29,6 +29,10 @@ def watch(
     filters: ListSagasRequest,
     saga_id: Annotated[str | None, typer.Argument(metavar="ID", help="The saga's id.", show_default=False)] = None,
     limit: Annotated[int, typer.Option(min=0, show_default=False, help=LIMIT_HELP)] = 0,
+    *,
+    all_calls: AllCalls = False,
+    steps: Steps = None,
+    trace_url: TraceUrl = "",
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Watch one saga until it ends, or a list until Ctrl-C.
@@ -40,7 +44,8 @@ def watch(
         raise typer.Exit(run_until_interrupted(_follow_list(coordinator, filters, limit), code=0))
     if filters.ByteSize():
         raise CommandError("Give either a saga id or filters, not both.")
-    raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, as_json=False)))
+    display = Display(["*"] if all_calls else steps or (), trace_url)
+    raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, display, as_json=False)))
 
 
 def run_until_interrupted(work: Awaitable[int], *, code: int = 128 + signal.SIGINT) -> int:
@@ -60,11 +65,11 @@ def run_until_interrupted(work: Awaitable[int], *, code: int = 128 + signal.SIGI
         return code
 
 
-async def follow_saga(address: str, saga_id: str, *, as_json: bool) -> int:
+async def follow_saga(address: str, saga_id: str, display: Display, *, as_json: bool) -> int:
     """Show each change of a saga until it ends, and return the exit code."""
     async with connect(address) as api, aclosing(watch_saga(api, saga_id)) as changes:
         saga, encoder = Saga(), SagaEncoder(api)
-        with open_view(redraw=not as_json) as view:
+        with open_view(display, redraw=not as_json) as view:
             api.notices.on_outage = view.show_outage
             async for saga in changes:
                 if as_json:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 
+from amends._summary import Fold, summarize
 from amends._timeline import intent_state
 from amends.cli.console.rendering import label, word
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DIRECTION_COMPENSATION, RESOLUTION_UNDONE_BY_HAND, Intent, Saga
 
-CLIENT_COLUMNS = 6
+CLIENT_COLUMNS = 5
 _UNDO_STATES = {
     Intent.STATE_SUCCEEDED: "COMPENSATED",
     Intent.STATE_RESOLVED: "COMPENSATED",
@@ -18,7 +19,16 @@ _UNDO_STATES = {
     Intent.STATE_PARKED: "COMPENSATION_FAILED",
     Intent.STATE_DROPPED: "DROPPED",
 }
-_URGENT_FIRST = ("COMPENSATION_FAILED", "PARKED", "COMPENSATING", "REJECTED", "PENDING", "COMPENSATED")
+_URGENT_FIRST = (
+    "COMPENSATION_FAILED",
+    "PARKED",
+    "COMPENSATING",
+    "REJECTED",
+    "UNKNOWN",
+    "PENDING",
+    "FAILED",
+    "COMPENSATED",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +52,26 @@ def step_states(saga: Saga) -> dict[str, str]:
     return states | {each.step: _UNDO_STATES.get(each.state, "COMPENSATING") for each in undos}
 
 
+def _client_steps(saga: Saga, states: dict[str, str]) -> dict[str, Node]:
+    """Place a client's steps in rows. The actions of a fold share one node for each state."""
+    numbers, nodes = {name: number for number, name in enumerate(states, 1)}, dict[str, Node]()
+    for row in summarize(saga).rows:
+        by_state = defaultdict[str, list[str]](list)
+        for intent in row.intents if isinstance(row, Fold) else (row,):
+            if intent.direction == DIRECTION_ACTION:
+                by_state[states[intent.step]].append(intent.step)
+        for state, (name, *others) in by_state.items():
+            kind = f"{len(others) + 1:,} steps" if others else f"Step {numbers[name]}"
+            title = f"{name}, …" if others else name
+            nodes[name] = Node(title, kind, state, len(nodes) % CLIENT_COLUMNS, len(nodes) // CLIENT_COLUMNS)
+    return nodes
+
+
 def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
     """Place each step. A fan-out is one node, in the state of its most urgent item."""
     states = step_states(saga)
     if saga.client_driven:  # the client's code holds the dependencies, so there are no edges
-        return {
-            name: Node(name, f"Step {n + 1}", state, n % CLIENT_COLUMNS, n // CLIENT_COLUMNS)
-            for n, (name, state) in enumerate(states.items())
-        }
+        return _client_steps(saga, states)
     nodes: dict[str, Node] = {}
     for steps, role in ((definition.steps, ""), (definition.on_compensated, "After rollback")):
         top, used = max((node.row + 1 for node in nodes.values()), default=0), Counter[int]()
@@ -60,7 +82,9 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
             kind = role or label(next(special, word(step, "kind")))
             state = states.get(step.name, "NOT_STARTED" if saga.saga_id else "")
             if items := [each for name, each in states.items() if name.startswith(f"{step.name}.")]:
-                kind, state = f"{kind} × {len(items)}", next((each for each in _URGENT_FIRST if each in items), state)
+                # An item has no intent until it starts, so only a finished fan-out has a known size.
+                kind = f"{kind} × {len(items):,}" if state == "SUCCEEDED" else f"{kind}: {len(items):,} started"
+                state = next((each for each in _URGENT_FIRST if each in items), state)
             nodes[step.name] = Node(step.name, kind, state, column, top + used[column], after)
             used[column] += 1
     return nodes

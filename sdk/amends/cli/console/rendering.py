@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from amends._formats import duration, enum_word, instant, micros
+from amends._formats import cut_middle, duration, enum_word, instant, micros, some_of
 from amends._timeline import intent_state
 from amends.cli.payloads import UNPRINTABLE
 
@@ -47,5 +47,6 @@ def environment() -> Environment:
         lstrip_blocks=True,
     )
     filters: dict[str, Any] = {each.__name__: each for each in (word, label, relative, pretty, duration, instant)}
+    filters |= {"cut_middle": cut_middle, "some_of": some_of}
     templates.filters.update(filters, number="{:,}".format, intent_state=intent_state)
     return templates

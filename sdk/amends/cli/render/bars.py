@@ -19,7 +19,7 @@ from operator import itemgetter
 from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, duration, instant
+from amends._formats import LONGEST_NAME, cut, cut_middle, duration, instant
 from amends._timeline import Kind, Lane, Mark, NodeChange, Span, Timeline
 from amends.cli.render.show import BACKWARD, BAD, BUSY, OUTCOME_STYLES, QUIET
 
@@ -128,9 +128,7 @@ class _Renderer:
         return Text(" " * self._indent + line + last.rjust(width - len(line)), QUIET)
 
     def _lane(self, lane: Lane) -> Text:
-        step, dots = _name(lane), self._glyphs.dots
-        if len(step) > self._step:
-            step = step[: self._step - len(dots)] + dots
+        step = cut_middle(_name(lane), self._step, self._glyphs.dots)
         line = Text().append(step.ljust(self._step), "bold")
         line.append(f" {self._glyphs.arrows.get(lane.kind, ' ')} ", SPAN_STYLES[lane.kind])
         line.append(f"{lane.number.ljust(self._number)}  ")
@@ -206,7 +204,7 @@ class _Renderer:
 
 
 def _name(lane: Lane) -> str:
-    return cut(lane.step, LONGEST_NAME) or "(saga)"
+    return cut(lane.step) or "(saga)"
 
 
 def _duration(lane: Lane) -> str:

@@ -7,13 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from rich.console import Console
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, instant
+from amends._formats import LONGEST_NAME, cut, cut_middle, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, QUIET, age, columns, saga_state, state_text
 from amends.v1.saga_pb2 import Saga
 
 TITLES = ("SAGA", "DEFINITION", "STATE", "PROGRESS", "STARTED", "DURATION", "")
 OPTIONAL_COLUMNS = ("STARTED", "DURATION", "DEFINITION", "PROGRESS")
 """A narrow terminal drops these columns, in this order."""
+UUID_LENGTH = 36
 BAR_CELLS = 10
 BLOCKS, PLAIN_BLOCKS = ("█", "░"), ("#", ".")
 
@@ -21,9 +22,13 @@ BLOCKS, PLAIN_BLOCKS = ("█", "░"), ("#", ".")
 def saga_rows(
     sagas: Iterable[Saga], output: Console, *, shows_progress_time: bool = False, width: int | None = None
 ) -> Iterator[Text]:
-    """Render a table. Progress bars appear only on a terminal, and columns are dropped to fit `width`."""
+    """Render a table. Progress bars appear only on a terminal. To fit `width`, names shrink and columns drop."""
     titles = list(TITLES)
     rows = [[*_cells(saga, output), _note(saga, shows_progress_time=shows_progress_time)] for saga in sagas]
+    if width is not None and _width([[Text(each) for each in titles], *rows]) > width:
+        for row in rows:
+            for index in (0, 1):  # the id and the definition
+                row[index].plain = cut_middle(row[index].plain, max(width // 3, UUID_LENGTH))
     for title in OPTIONAL_COLUMNS:
         if width is None or _width([[Text(each) for each in titles], *rows]) <= width:
             break
@@ -31,7 +36,7 @@ def saga_rows(
         del titles[index]
         for row in rows:
             del row[index]
-    return columns(titles, rows)
+    return columns(titles, rows, may_break=width is None)
 
 
 def _width(table: Sequence[Sequence[Text]]) -> int:

@@ -6,6 +6,7 @@ Text from users and participants is escaped, truncated and never parsed as marku
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import IO
 
@@ -14,12 +15,15 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends._formats import LONGEST_NAME, cut, duration, enum_word, instant, micros
-from amends._timeline import intent_state
+from amends._formats import LONGEST_NAME, cut, duration, enum_word, escape, instant, micros, some_of, trace_id_of
+from amends._summary import Fold, Summary, summarize
+from amends._timeline import intent_state, split_attempts
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga
 
 # Piped output is not wrapped, so that grep finds whole lines.
 PIPE_WIDTH = 1_000
+ALIGNED_NAME = 32
+"""A longer step name does not widen the column of the others."""
 
 GOOD, BUSY, BACKWARD, BAD, QUIET = "green", "cyan", "yellow", "bold red", "dim"
 STATE_STYLES = {
@@ -66,33 +70,58 @@ def print_lines(lines: Iterable[Text]) -> None:
         output.print(line, soft_wrap=True)
 
 
-def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[Text]:
-    """Align rows under their titles. Long lines are left for the terminal to wrap, so ids are never truncated."""
+def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break: bool = True) -> Iterator[Text]:
+    """Align rows under their titles, without truncating a cell.
+
+    If the table is wider than the terminal, a long cell does not widen its column. Its row continues on the next line.
+    """
     table = [[Text(title, QUIET) for title in titles], *([*row] for row in rows)]
     widths = [max(row[column].cell_len for row in table) for column in range(len(titles))]
+    output = console()
+    if may_break and output.is_terminal and sum(widths) + 2 * (len(widths) - 1) > output.width:
+        longest = max(output.width // 3, *map(len, titles))
+        widths = [
+            max(cell.cell_len for cell in cells if cell.cell_len <= longest) for cells in zip(*table, strict=True)
+        ]
     for row in table:
-        line = Text()
+        line, start = Text(), 0
         for cell, width in zip(row, widths, strict=True):
-            cell.pad_right(width - cell.cell_len + 2)
-            line.append_text(cell)
-        line.rstrip()
+            if cell and line and line.cell_len + 2 > start:
+                yield line
+                line = Text()
+            if cell:
+                line.pad_right(start - line.cell_len)
+                line.append_text(cell)
+            start += width + 2
         yield line
 
 
-def saga_tree(saga: Saga) -> Tree:
-    """Render a saga with its intents in ledger order."""
-    tree = Tree(_headline(saga), guide_style=QUIET)
+def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "") -> Tree:
+    """Render a saga with its intents in ledger order. `trace_url` has the placeholder {trace_id}."""
+    tree, summary = Tree(_headline(saga), guide_style=QUIET), summary or summarize(saga)
     for line in _notes(saga):
         tree.add(line)
+    if trace_id := trace_id_of(saga):
+        tree.add(Text(f"trace: {escape(trace_url.replace('{trace_id}', trace_id) or trace_id)}", QUIET))
     if saga.failed_steps:
-        tree.add(Text(f"failed best-effort steps: {cut(', '.join(saga.failed_steps))}", BACKWARD))
-    columns = _IntentColumns(saga)
-    for intent in saga.intents:
-        branch = tree.add(columns.line(intent))
-        for line in _intent_lines(saga, intent):
+        tree.add(Text(f"failed best-effort steps: {escape(some_of(saga.failed_steps, 5))}", BACKWARD))
+    columns = _IntentColumns(saga, summary)
+    for row in summary.rows:
+        if isinstance(row, Fold):
+            tree.add(columns.fold_line(row))
+            continue
+        branch = tree.add(columns.line(row))
+        for line in _intent_lines(saga, row, expanded=row.step in summary.expanded):
             branch.add(line)
-    for letter in saga.dead_letters:
+    for letter in summary.letters:
         tree.add(_dead_letter_line(saga, letter))
+    for (is_open, reason), count in summary.other_letters.items():
+        what = f"{'open' if is_open else 'closed'} dead letter{'s' if count > 1 else ''}"
+        tree.add(
+            Text(f"{count:,} more {what}  {enum_word(DeadLetter.Reason.DESCRIPTOR, reason)}", BAD if is_open else QUIET)
+        )
+    if summary.folds or summary.other_letters:
+        tree.add(Text("--all shows every call, and --step NAME those of one step", QUIET))
     return tree
 
 
@@ -173,34 +202,42 @@ def _failure_line(failure: Failure) -> Text:
     return line
 
 
+def _row_name(row: Intent | Fold) -> str:
+    return cut(row.name if isinstance(row, Fold) else row.step)
+
+
 class _IntentColumns:
-    def __init__(self, saga: Saga) -> None:
+    def __init__(self, saga: Saga, summary: Summary) -> None:
         self._no_method = "(performed by the client)" if saga.client_driven else ""
-        self._step = max((len(cut(intent.step, LONGEST_NAME)) for intent in saga.intents), default=0)
+        self._step = max((len(name) for name in map(_row_name, summary.rows) if len(name) <= ALIGNED_NAME), default=0)
         self._direction = max((len(_direction(intent.direction)) for intent in saga.intents), default=0)
         self._state = max((len(intent_state(intent)) for intent in saga.intents), default=0)
 
+    def fold_line(self, fold: Fold) -> Text:
+        line = self._start(fold, fold.intents[0]).append("  ".join(filter(None, (fold.size, fold.retries))))
+        return line.append(f"  {cut(fold.method)}" if fold.method else "", QUIET)
+
     def line(self, intent: Intent) -> Text:
-        state = intent_state(intent)
-        line = Text(cut(intent.step, LONGEST_NAME).ljust(self._step), "bold")
-        line = Text.assemble(line, f"  {_direction(intent.direction).ljust(self._direction)}  ")
-        line.append_text(state_text(state)).append(" " * (self._state - len(state) + 2))
+        line = self._start(intent, intent)
         if intent.HasField("sleep_duration"):
             return line.append(f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})", QUIET)
         return line.append(cut(intent.method) or self._no_method, QUIET)
 
+    def _start(self, row: Intent | Fold, intent: Intent) -> Text:
+        state = intent_state(intent)
+        line = Text(_row_name(row).ljust(self._step), "bold")
+        line = Text.assemble(line, f"  {_direction(intent.direction).ljust(self._direction)}  ")
+        return line.append_text(state_text(state)).append(" " * (self._state - len(state) + 2))
 
-def _intent_lines(saga: Saga, intent: Intent) -> Iterator[Text]:
-    rows = [_attempt_cells(saga, attempt) for attempt in intent.attempts]
+
+def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Text]:
+    first, between, last = split_attempts(intent, expanded=expanded)
+    rows = [_attempt_cells(saga, attempt) for attempt in (*first, *last)]
     widths = [max(len(row[column]) for row in rows) for column in range(5)] if rows else []
-    last_number = 0
-    for attempt, row in zip(intent.attempts, rows, strict=True):
-        if attempt.number > last_number + 1 and intent.attempts_left_out:
-            yield _left_out_line(intent)
-        last_number = attempt.number
-        yield _attempt_line(attempt, row, widths)
-    if intent.attempts_left_out and not rows:
-        yield _left_out_line(intent)
+    lines = [_attempt_line(attempt, row, widths) for attempt, row in zip((*first, *last), rows, strict=True)]
+    if left_out := Counter(intent.attempts_left_out) + Counter(attempt.status_code for attempt in between):
+        lines.insert(len(first), _left_out_line(left_out))
+    yield from lines
     if intent.resolution:
         found = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
         yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {found}", GOOD)
@@ -239,8 +276,8 @@ def _attempt_line(attempt: Attempt, row: list[str], widths: list[int]) -> Text:
     return line
 
 
-def _left_out_line(intent: Intent) -> Text:
-    counts = sorted(intent.attempts_left_out.items())
+def _left_out_line(left_out: Counter[str]) -> Text:
+    counts = sorted(left_out.items())
     total = sum(count for _, count in counts)
     codes = ", ".join(f"{count} {code or 'without an answer'}" for code, count in counts)
     return Text(f"... {total} more: {cut(codes)}", QUIET)

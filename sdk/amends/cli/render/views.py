@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import typer
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -12,8 +13,9 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, enum_word, instant
-from amends._timeline import intent_state, timeline
+from amends._formats import LONGEST_NAME, cut, enum_word, instant, micros
+from amends._summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
+from amends._timeline import MAX_LANES, intent_state, timeline
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
 from amends.cli.render.show import (
@@ -36,10 +38,19 @@ RECONNECTING = "the coordinator is unavailable; reconnecting ..."
 MAX_WIDTH, WIDTH_IN_A_PIPE = 200, 100
 
 
+@dataclass(frozen=True, slots=True)
+class Display:
+    """How to show a saga: the patterns of the steps to show in full, and a URL with the placeholder {trace_id}."""
+
+    expand: Sequence[str] = ()
+    trace_url: str = ""
+
+
 class TerminalView:
     """Redraws the bottom of a terminal. `final` stays on screen afterwards."""
 
-    def __init__(self, live: Live) -> None:
+    def __init__(self, live: Live, display: Display) -> None:
+        self._display = display
         self._live, self._output, self._in_outage = live, live.console, False
         self._body: RenderableType = Text()
         self.final: RenderableType | None = None
@@ -52,7 +63,7 @@ class TerminalView:
         self._draw()
 
     def show_saga(self, saga: Saga) -> None:
-        self._body, self.final = SagaDetail(saga, reserved_lines=1), SagaDetail(saga)
+        self._body, self.final = SagaDetail(saga, self._display, reserved_lines=1), SagaDetail(saga, self._display)
         self._draw()
 
     def show_list(self, sagas: list[Saga], *, shows_progress_time: bool) -> None:
@@ -68,10 +79,14 @@ class TerminalView:
 
 
 class PipeView:
-    """Prints one line per change, oldest first. Outages go to standard error."""
+    """Prints one line per change, oldest first. Outages go to standard error.
 
-    def __init__(self, output: Console) -> None:
-        self._output = output
+    A fold gets a line when it has doubled, and when the saga's state changes.
+    """
+
+    def __init__(self, output: Console, display: Display) -> None:
+        self._output, self._display = output, display
+        self._fold_sizes: dict[str, int] = {}
         self._previous: Saga | None = None
         self._write_counts: dict[str, int] = {}
 
@@ -83,8 +98,17 @@ class PipeView:
             typer.echo(RECONNECTING, err=True)
 
     def show_saga(self, saga: Saga) -> None:
-        print_lines(_change_lines(self._previous, saga))
+        summary = summarize(saga, self._display.expand)
+        has_moved = self._previous is None or self._previous.state != saga.state
+        grown = {fold.id for fold in summary.folds if self._has_grown(fold, has_moved=has_moved)}
+        print_lines(_change_lines(self._previous, saga, summary, grown))
         self._previous = saga
+
+    def _has_grown(self, fold: Fold, *, has_moved: bool) -> bool:
+        size, known = len(fold.intents), self._fold_sizes.get(fold.id, 0)
+        if has_grown := size >= 2 * known or (has_moved and size != known):
+            self._fold_sizes[fold.id] = size
+        return has_grown
 
     def show_list(self, sagas: list[Saga], *, shows_progress_time: bool) -> None:
         changed = [saga for saga in reversed(sagas) if self._write_counts.get(saga.saga_id) != saga.write_count]
@@ -93,14 +117,14 @@ class PipeView:
 
 
 @contextmanager
-def open_view(*, redraw: bool) -> Generator[TerminalView | PipeView]:
+def open_view(display: Display | None = None, *, redraw: bool) -> Generator[TerminalView | PipeView]:
     """Open the view that suits standard output. Without `redraw`, a terminal is treated like a pipe."""
-    output = console()
+    output, display = console(), display or Display()
     if not (redraw and output.is_terminal):
-        yield PipeView(output)
+        yield PipeView(output, display)
         return
     live = Live(console=output, refresh_per_second=1, transient=True)  # bars of running calls grow between changes
-    view = TerminalView(live)
+    view = TerminalView(live, display)
     try:
         with live:
             yield view
@@ -116,12 +140,13 @@ class SagaDetail:
     oldest bars.
     """
 
-    def __init__(self, saga: Saga, *, reserved_lines: int | None = None) -> None:
-        self._saga, self._reserved_lines = saga, reserved_lines
+    def __init__(self, saga: Saga, display: Display | None = None, *, reserved_lines: int | None = None) -> None:
+        self._saga, self._display, self._reserved_lines = saga, display or Display(), reserved_lines
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        tree = saga_tree(self._saga)
-        bars = _bars(self._saga, console)
+        summary = summarize(self._saga, self._display.expand)
+        tree = saga_tree(self._saga, summary, trace_url=self._display.trace_url)
+        bars = _bars(self._saga, summary, console)
         if bars is None:
             yield tree
             return
@@ -138,31 +163,54 @@ class SagaDetail:
             yield line
 
 
-def _bars(saga: Saga, output: Console) -> Drawing | None:
+def _bars(saga: Saga, summary: Summary, output: Console) -> Drawing | None:
     """Return None if the saga has no intents, because it is new or was purged."""
     if not saga.intents:
         return None
     width = min(output.width, MAX_WIDTH) if output.is_terminal else WIDTH_IN_A_PIPE
     glyphs = ASCII if output.options.ascii_only else UNICODE
-    return draw(timeline(saga, time.time_ns() // 1_000), width, glyphs)
+    return draw(timeline(saga, time.time_ns() // 1_000, summary), width, glyphs)
 
 
-def _change_lines(before: Saga | None, saga: Saga) -> Iterator[Text]:
-    """Yield a line for each call, dead letter and state that changed since `before`."""
+def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[str]) -> Iterator[Text]:
+    """Yield a line for each call, dead letter and state that changed since `before`, and for the `grown` folds."""
     if before is None:
         yield _line(saga.create_time, Text.assemble((cut(saga.saga_id), "bold"), f"  {cut(saga.definition_name)}"))
     known = Saga() if before is None else before
     intents = {(intent.step, intent.direction): intent for intent in known.intents}
-    for intent in saga.intents:
-        earlier = intents.get((intent.step, intent.direction), Intent())
-        if (earlier.state, earlier.attempt_count) != (intent.state, intent.attempt_count):
-            yield _call(intent)
+    for row in summary.rows:
+        if isinstance(row, Fold):
+            if row.id in grown:
+                yield _fold(row)
+            continue
+        earlier = intents.get((row.step, row.direction), Intent())
+        has_changed = (earlier.state, earlier.attempt_count) != (row.state, row.attempt_count)
+        if has_changed and (row.step in summary.expanded or _is_news(saga, earlier, row)):
+            yield _call(row)
     letters = {letter.dead_letter_id: letter.HasField("close_time") for letter in known.dead_letters}
-    for letter in saga.dead_letters:
+    for letter in summary.letters:
         if letters.get(letter.dead_letter_id) != letter.HasField("close_time"):
             yield _dead_letter(letter)
     if known.state != saga.state:
         yield _state(saga)
+
+
+def _is_news(saga: Saga, earlier: Intent, intent: Intent) -> bool:
+    """Skip first attempts in a large saga. Report a repeated error only when the number of attempts has doubled."""
+    if intent.state != Intent.STATE_PENDING:
+        return True
+    if not has_failed(intent):
+        return len(saga.intents) <= WHOLE_INTENTS
+    has_doubled = intent.attempt_count.bit_length() > earlier.attempt_count.bit_length()
+    is_same = (earlier.state, earlier.last_error) == (intent.state, intent.last_error)
+    return intent.attempt_count <= MAX_LANES or has_doubled or not is_same
+
+
+def _fold(fold: Fold) -> Text:
+    first = fold.intents[0]
+    line = Text.assemble((cut(fold.name), "bold"), f"  {enum_word(Direction.DESCRIPTOR, first.direction).lower()}  ")
+    line.append_text(state_text(intent_state(first))).append(f"  {fold.size}")
+    return _line(max((each.update_time for each in fold.intents), key=micros), line)
 
 
 def _line(time: Timestamp, text: Text) -> Text:
@@ -171,7 +219,7 @@ def _line(time: Timestamp, text: Text) -> Text:
 
 def _call(intent: Intent) -> Text:
     direction = enum_word(Direction.DESCRIPTOR, intent.direction).lower()
-    line = Text.assemble((cut(intent.step, LONGEST_NAME), "bold"), f"  {direction}  ")
+    line = Text.assemble((cut(intent.step), "bold"), f"  {direction}  ")
     line.append_text(state_text(intent_state(intent)))
     if intent.attempt_count:
         line.append(f"  #{intent.attempt_count}")

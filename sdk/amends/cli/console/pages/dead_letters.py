@@ -8,6 +8,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from amends._bulk import DEFAULT_RATE_PER_S, BulkRun, Command, OutdatedCoordinatorError
+from amends._letter_groups import NONE, by_cause
 from amends.cli.console.forms import ACTOR, confirm
 from amends.cli.console.jobs import Job
 from amends.cli.console.visit import Visit
@@ -17,7 +18,9 @@ from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLe
 from amends.v1.saga_pb2 import DeadLetter, Resolution
 
 KEPT_JOBS = 20
+SHOWN_GROUPS = 50
 FILTERS = {
+    "saga": "saga_id",
     "participant": "participant",
     "step": "step",
     "definition": "definition_name",
@@ -31,13 +34,14 @@ async def dead_letter_list(visit: Visit) -> Response:
     request = _filters(visit)
     request.page_token = visit.query.get("page", "")
     page = await visit.api.call(visit.api.operator.ListDeadLetters, request)
-    return visit.render("dead_letters", page=page)
+    return visit.render("dead_letters", page=page, groups=by_cause(page.groups), shown=SHOWN_GROUPS)
 
 
 async def bulk(visit: Visit, *, verb: str) -> Response:
-    """The form is the dry run: it shows what the filters select."""
+    """The form is the dry run: it shows what the filters select. The run leaves out newer dead letters."""
     filters, jobs = _filters(visit), visit.backend.jobs
-    groups = (await visit.api.call(visit.api.operator.ListDeadLetters, filters)).groups
+    groups = by_cause((await visit.api.call(visit.api.operator.ListDeadLetters, filters)).groups)
+    total, until = sum(group.count for group in groups), visit.form.get("until", "")
 
     async def apply(reason: str) -> str:
         command: Command = RetryDeadLetterRequest(reason=reason, forced="force" in visit.form, claimed_actor=ACTOR)
@@ -46,12 +50,12 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
             command = ResolveDeadLetterRequest(reason=reason, resolution=resolution)
         try:
             run = BulkRun(visit.api, command, rate_per_s=float(visit.form.get("rate", "")))
-            await run.select(filters)
+            await run.select(filters, until_us=int(until) if until.isdecimal() else 0)
         except ValueError as error:
             raise CommandError("The rate must be a positive number.") from error
         except OutdatedCoordinatorError as error:
             raise CommandError(str(error)) from error
-        if verb == "resolve" and str(run.progress.total) != visit.form.get("total"):
+        if verb == "resolve" and {str(total), str(run.progress.total)} != {visit.form.get("total")}:
             raise CommandError("The number of matching dead letters has changed. Review them and confirm again.")
         for old in [key for key, job in jobs.items() if job.state != "RUNNING"][:-KEPT_JOBS]:
             del jobs[old]
@@ -59,7 +63,7 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
         jobs[job_id] = Job(run, verb=verb, reason=reason)
         return f"/jobs/{job_id}"
 
-    back, total = visit.url("/dead-letters"), sum(group.dead_letter_count for group in groups)
+    back = visit.url("/dead-letters")
     return await confirm(
         visit, "bulk", apply, back=back, verb=verb, groups=groups, total=total, rate=DEFAULT_RATE_PER_S
     )
@@ -89,6 +93,8 @@ def _filters(visit: Visit) -> ListDeadLettersRequest:
             raise CommandError(f"Unknown filter {name!r}. The filters are {', '.join(FILTERS)} and cause.")
         if value and name == "cause":
             request.reasons.append(read_enum(name, DeadLetter.Reason.DESCRIPTOR, value))
+        elif (name, value) == ("method", NONE):
+            request.without_method = True
         elif value and name in FILTERS:
-            setattr(request, FILTERS[name], "" if value == "-" else value)
+            setattr(request, FILTERS[name], "" if value == NONE and name != "saga" else value)
     return request

@@ -9,6 +9,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from starlette.responses import Response
 
+from amends._letter_groups import by_cause
 from amends.cli.console.pages.holds import active_holds
 from amends.cli.console.pages.registry import offline_participants
 from amends.cli.console.visit import Visit
@@ -44,7 +45,7 @@ async def overview(visit: Visit) -> Response:
         rows=rows,
         committed=[sum(row.committed_counts[n] for row in rows) for n in range(count)],
         compensated=[sum(row.compensated_counts[n] for row in rows) for n in range(count)],
-        groups=letters.groups,
+        groups=by_cause(letters.groups),
         stalled=stalled,
         offline=offline,
         holds=holds,

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from contextlib import suppress
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from starlette.responses import Response
 
+from amends._formats import some_of, trace_id_of
+from amends._summary import Summary, excerpt, matches, summarize
 from amends._timeline import Timeline, timeline
 from amends.cli.console.forms import describe_error
 from amends.cli.console.graph import layout
@@ -28,6 +29,7 @@ from amends.v1.saga_pb2 import Intent, Saga
 from amends.v1.saga_service_pb2 import ListSagasResponse
 
 PAGE_SIZE = 25
+CALLS_PER_PAGE = 50
 TEXT_FILTERS = ("definition", "definition_version", "participant", "since", "until", "stalled_for")
 OPEN_STATES = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED)
 
@@ -60,7 +62,7 @@ async def _current_step(visit: Visit, saga: Saga) -> str:
         with suppress(CoordinatorError):  # one unreadable saga must not hide the list
             intents = (await visit.api.get(saga.saga_id)).intents
             names = (each.step.partition(".")[0] for each in intents if each.state in OPEN_STATES)
-            cache[key] = ", ".join(dict.fromkeys(names))
+            cache[key] = some_of(list(dict.fromkeys(names)))
     return cache.get(key, "")
 
 
@@ -70,16 +72,16 @@ async def saga_detail(visit: Visit) -> Response:
     definition = SagaDefinition()
     if not saga.client_driven:
         definition = await visit.definition(saga.definition_name, saga.definition_version)
+    summary, calls = _shown_calls(visit, saga)
     payloads, audit, offline, holds = await asyncio.gather(
-        SagaEncoder(api).to_dict(saga),
+        SagaEncoder(api).to_dict(_reduced(saga, summary)),
         api.call(api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga.saga_id)),
         offline_participants(visit),
         active_holds(visit),
     )
-    events = timeline(saga, time.time_ns() // 1_000)
+    events = timeline(saga, time.time_ns() // 1_000, summary)
     settled = {each.step for each in saga.intents if each.state not in OPEN_STATES}
     pending = [each for each in saga.intents if each.state == Intent.STATE_PENDING]
-    trace = re.match(r"[0-9a-f]{2}-([0-9a-f]{32})-", saga.traceparent)
     return visit.render(
         "saga",
         saga=saga,
@@ -92,9 +94,41 @@ async def saga_detail(visit: Visit) -> Response:
         pending=pending,
         holds=[hold for hold in holds if any(covers(hold, saga, intent) for intent in pending)],
         signals=[step.name for step in definition.steps if step.HasField("signal") and step.name not in settled],
-        trace_id=trace[1] if trace else "",
+        summary=summary,
+        calls=calls,
+        trace_id=trace_id_of(saga),
         revealed=revealed,
     )
+
+
+class CallPage(NamedTuple):
+    """The calls `start` to `stop` of `total`, counted from 0."""
+
+    start: int
+    stop: int
+    total: int
+    previous: int
+
+
+def _shown_calls(visit: Visit, saga: Saga) -> tuple[Summary, CallPage | None]:
+    """Return the saga's summary, or one page of the calls that `show` names: a fold's id or a step pattern."""
+    summary, show, offset = summarize(saga), visit.query.get("show", ""), visit.query.get("offset", "0")
+    if not show:
+        return summary, None
+    if not (offset.isdecimal() and len(offset) < 10):
+        raise CommandError("The offset must be a whole number.")
+    fold = next((each for each in summary.folds if each.id == show), None)
+    intents = [each for each in saga.intents if matches(each.step, [show])] if fold is None else fold.intents
+    start = min(int(offset), max(0, len(intents) - 1))
+    page = intents[start : start + CALLS_PER_PAGE]
+    return excerpt(saga, page), CallPage(start, start + len(page), len(intents), max(0, start - CALLS_PER_PAGE))
+
+
+def _reduced(saga: Saga, summary: Summary) -> Saga:
+    """Return a copy with only the intents and dead letters that are shown, to decode no other payloads."""
+    left_out = ("intents", "dead_letters")
+    fields: dict[str, Any] = {field.name: value for field, value in saga.ListFields() if field.name not in left_out}
+    return Saga(intents=summary.intents, dead_letters=summary.letters, **fields)
 
 
 def _positions(events: Timeline) -> dict[int, float]:
