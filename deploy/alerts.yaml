@@ -8,6 +8,70 @@
 groups:
   - name: amends
     rules:
+      # A series with labels appears with its first event, which `increase` misses. These rules count the whole value
+      # of a series that is newer than the window, unless it was absent only because a scrape failed.
+      - record: amends:api_errors:increase5m
+        expr: >-
+          sum by (job, method, reason) (
+          amends_api_errors_total
+          unless amends_api_errors_total offset 5m
+          unless (last_over_time(amends_api_errors_total[1h] offset 5m)
+          unless on (job, instance) amends_node_fenced_total offset 5m)
+          or increase(amends_api_errors_total[5m]))
+
+      - record: amends:saga_started:increase5m
+        expr: >-
+          sum by (job) (
+          amends_saga_started_total
+          unless amends_saga_started_total offset 5m
+          unless (last_over_time(amends_saga_started_total[1h] offset 5m)
+          unless on (job, instance) amends_node_fenced_total offset 5m)
+          or increase(amends_saga_started_total[5m]))
+
+      - record: amends:call_attempts:increase5m
+        expr: >-
+          sum by (job, method, outcome) (
+          amends_call_duration_seconds_count
+          unless amends_call_duration_seconds_count offset 5m
+          unless (last_over_time(amends_call_duration_seconds_count[1h] offset 5m)
+          unless on (job, instance) amends_node_fenced_total offset 5m)
+          or increase(amends_call_duration_seconds_count[5m]))
+
+      - record: amends:ledger_batches:increase5m
+        expr: >-
+          sum by (job, le) (
+          amends_ledger_batch_duration_seconds_bucket
+          unless amends_ledger_batch_duration_seconds_bucket offset 5m
+          unless (last_over_time(amends_ledger_batch_duration_seconds_bucket[1h] offset 5m)
+          unless on (job, instance) amends_node_fenced_total offset 5m)
+          or increase(amends_ledger_batch_duration_seconds_bucket[5m]))
+
+      - record: amends:saga_unproven:increase1h
+        expr: >-
+          sum by (job, definition) (
+          amends_saga_unproven_total
+          unless amends_saga_unproven_total offset 1h
+          unless (last_over_time(amends_saga_unproven_total[1h] offset 1h)
+          unless on (job, instance) amends_node_fenced_total offset 1h)
+          or increase(amends_saga_unproven_total[1h]))
+
+      - record: amends:saga_given_up:increase1h
+        expr: >-
+          sum by (job, definition, reason) (
+          amends_saga_given_up_total
+          unless amends_saga_given_up_total offset 1h
+          unless (last_over_time(amends_saga_given_up_total[1h] offset 1h)
+          unless on (job, instance) amends_node_fenced_total offset 1h)
+          or increase(amends_saga_given_up_total[1h]))
+
+      - record: amends:start_errors:increase5m
+        expr: >-
+          sum by (job, reason) (
+          amends:api_errors:increase5m{method=~"amends.v1.SagaService/StartSaga|amends.v1.SagaService/OpenSaga"})
+
+      - record: amends:starts:increase5m
+        expr: sum by (job) (amends:start_errors:increase5m or amends:saga_started:increase5m)
+
       - alert: AmendsCompensationFailed
         expr: max by (job) (amends_saga_running{state="compensation_failed"}) > 0
         labels:
@@ -45,10 +109,60 @@ groups:
           description: A participant is not completing compensations, so the saga's effects remain.
           runbook: docs/guides/alerts.md#amendscompensatingforlong
 
-      - alert: AmendsSagaUnproven
+      - alert: AmendsSagaStalled
+        expr: max by (job) (amends_saga_stalled_oldest_age_seconds) > 900
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "a saga has retried a call for {{ $value | humanizeDuration }}"
+          description: A participant is missing, unreachable or keeps asking for a retry.
+          runbook: docs/guides/alerts.md#amendssagastalled
+
+      # Held calls count as not sent, so a hold silences this alert.
+      - alert: AmendsCallsFailing
         expr: >-
-          sum by (job, definition) (increase(amends_saga_unproven_total[1h])) > 0
-          or sum by (job, definition) (amends_saga_unproven_total unless amends_saga_unproven_total offset 1h) > 0
+          sum by (job, method) (amends:call_attempts:increase5m{outcome=~"not_sent|unknown|wiring_fault"}) > 0
+          unless on (job, method) amends:call_attempts:increase5m{outcome!~"not_sent|unknown|wiring_fault"} > 0
+          unless on (job) amends_hold_oldest_age_seconds > 0
+        for: 10m
+        labels:
+          severity: page
+        annotations:
+          summary: "every call of {{ $labels.method }} fails"
+          description: Sagas that need this method wait, roll back or skip the step.
+          runbook: docs/guides/alerts.md#amendscallsfailing
+
+      - alert: AmendsSagasGivenUp
+        expr: amends:saga_given_up:increase1h > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "sagas of {{ $labels.definition }} were rolled back: {{ $labels.reason }}"
+          description: A timeout or a failing call ended sagas that nobody rejected or aborted.
+          runbook: docs/guides/alerts.md#amendssagasgivenup
+
+      # Silence the hold alerts for longer maintenance.
+      - alert: AmendsEverythingHeld
+        expr: max by (job) (amends_hold_oldest_age_seconds{scope="everything"}) > 900
+        labels:
+          severity: page
+        annotations:
+          summary: "all calls have been on hold for {{ $value | humanizeDuration }}"
+          description: No saga can call a participant until an operator releases the hold.
+          runbook: docs/guides/alerts.md#amendseverythingheld
+
+      - alert: AmendsHoldOld
+        expr: max by (job, scope) (amends_hold_oldest_age_seconds{scope!="everything"}) > 1800
+        labels:
+          severity: page
+        annotations:
+          summary: "a {{ $labels.scope }} has been on hold for {{ $value | humanizeDuration }}"
+          description: Its sagas wait or time out until an operator releases the hold.
+          runbook: docs/guides/alerts.md#amendsholdold
+
+      - alert: AmendsSagaUnproven
+        expr: amends:saga_unproven:increase1h > 0
         labels:
           severity: ticket
         annotations:
@@ -58,13 +172,9 @@ groups:
 
       - alert: AmendsStartsFailing
         expr: >-
-          sum by (job) (rate(amends_api_errors_total{method="amends.v1.SagaService/StartSaga",
-          reason=~"ledger_unavailable|coordinator_fault|definition_unreadable|saga_unreadable"}[5m]))
-          / (
-          sum by (job) (rate(amends_api_errors_total{method="amends.v1.SagaService/StartSaga"}[5m]))
-          + (sum by (job) (rate(amends_saga_started_total[5m]))
-          or 0 * sum by (job) (rate(amends_api_errors_total{method="amends.v1.SagaService/StartSaga"}[5m])))
-          ) > 0.01
+          sum by (job) (amends:start_errors:increase5m{
+          reason=~"ledger_unavailable|jwks_unavailable|coordinator_fault|definition_unreadable|saga_unreadable"})
+          / amends:starts:increase5m > 0.01
         for: 2m
         labels:
           severity: page
@@ -75,20 +185,29 @@ groups:
 
       - alert: AmendsStartsRefused
         expr: >-
-          sum by (job, reason) (rate(amends_api_errors_total{method="amends.v1.SagaService/StartSaga",
-          reason!~"ledger_unavailable|coordinator_fault|definition_unreadable|saga_unreadable|stopping"}[10m]))
-          / on (job) group_left () (
-          sum by (job) (rate(amends_api_errors_total{method="amends.v1.SagaService/StartSaga"}[10m]))
-          + (sum by (job) (rate(amends_saga_started_total[10m]))
-          or 0 * sum by (job) (rate(amends_api_errors_total{method="amends.v1.SagaService/StartSaga"}[10m])))
-          ) > 0.1
+          amends:start_errors:increase5m{
+          reason!~"ledger_unavailable|jwks_unavailable|coordinator_fault|definition_unreadable|saga_unreadable|stopping"}
+          / on (job) group_left () amends:starts:increase5m > 0.1
         for: 10m
         labels:
           severity: ticket
         annotations:
           summary: "{{ $value | humanizePercentage }} of starts are refused: {{ $labels.reason }}"
-          description: A client is sending invalid start requests. The coordinator is healthy.
+          description: A client sends invalid requests, lacks credentials or has reached a limit.
           runbook: docs/guides/alerts.md#amendsstartsrefused
+
+      - alert: AmendsRequestsRefused
+        expr: >-
+          sum by (job, reason) (amends:api_errors:increase5m{
+          method=~".*/ExecuteStep|.*/AnnounceStep|.*/ReportStep|.*/CommitSaga|.*/KeepSagaAlive|.*/SignalSaga",
+          reason=~"unauthenticated|jwks_unavailable|permission_denied|overloaded|invalid_.*|coordinator_fault"}) > 0
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "steps, commits or signals are refused: {{ $labels.reason }}"
+          description: Sagas that depend on these requests cannot advance.
+          runbook: docs/guides/alerts.md#amendsrequestsrefused
 
       - alert: AmendsDueLag
         expr: max by (job) (amends_due_lag_seconds) > 30
@@ -111,6 +230,29 @@ groups:
           description: This node is not picking up due sagas or detecting dead nodes.
           runbook: docs/guides/alerts.md#amendssweeperstuck
 
+      - alert: AmendsNodeNotReady
+        expr: >-
+          max by (job, instance) (amends_node_fenced_total)
+          unless on (job, instance) amends_sweeper_last_pass_age_seconds
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} is running but has not joined the ledger"
+          description: This node serves no requests and runs no sagas.
+          runbook: docs/guides/alerts.md#amendsnodenotready
+
+      # A share suits certificates of any lifetime. Issuers usually renew at a half or two thirds.
+      - alert: AmendsCertificateExpiring
+        expr: max by (job, instance) (amends_certificate_lifetime_used) > 0.9
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} is about to expire"
+          description: Clients and participants cannot connect once it has expired.
+          runbook: docs/guides/alerts.md#amendscertificateexpiring
+
       - alert: AmendsLedgerUnavailable
         expr: sum by (job, instance) (increase(amends_ledger_unavailable_total[1m])) > 0
         for: 30s
@@ -122,9 +264,7 @@ groups:
           runbook: docs/guides/alerts.md#amendsledgerunavailable
 
       - alert: AmendsLedgerSlow
-        expr: >-
-          histogram_quantile(0.99,
-          sum by (job, le) (rate(amends_ledger_batch_duration_seconds_bucket[5m]))) > 0.25
+        expr: histogram_quantile(0.99, amends:ledger_batches:increase5m) > 0.25
         for: 10m
         labels:
           severity: ticket
@@ -151,9 +291,12 @@ groups:
           description: The saga is retried with backoff and gets a dead letter if the error persists.
           runbook: docs/guides/alerts.md#amendsdriverfailed
 
-      # This cannot detect one missing job among several. With several ledgers, add a rule per job.
+      # With several ledgers, one that falls silent is reported for a day.
       - alert: AmendsSilent
-        expr: absent(amends_sweeper_last_pass_age_seconds)
+        expr: >-
+          absent(amends_sweeper_last_pass_age_seconds)
+          or max by (job) (last_over_time(amends_sweeper_last_pass_age_seconds[1d]))
+          unless on (job) amends_sweeper_last_pass_age_seconds and on () amends_sweeper_last_pass_age_seconds
         for: 2m
         labels:
           severity: page

@@ -144,7 +144,7 @@ tests:
           - exp_labels: {severity: ticket, job: shop, reason: definition_not_found}
             exp_annotations:
               summary: "100% of starts are refused: definition_not_found"
-              description: A client is sending invalid start requests. The coordinator is healthy.
+              description: A client sends invalid requests, lacks credentials or has reached a limit.
               runbook: docs/guides/alerts.md#amendsstartsrefused
       - alertname: AmendsStartsFailing
         eval_time: 12m
@@ -274,5 +274,151 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: no coordinator reports metrics
+              description: No coordinator is running or being scraped, so no other amends alert can fire.
+              runbook: docs/guides/alerts.md#amendssilent
+
+  - name: a stalled saga and forgotten holds
+    interval: 1m
+    input_series:
+      - series: amends_saga_stalled_oldest_age_seconds{job="shop", instance="n-1"}
+        values: 0+60x40
+      - series: amends_hold_oldest_age_seconds{job="shop", instance="n-1", scope="everything"}
+        values: 0+60x40
+      - series: amends_hold_oldest_age_seconds{job="shop", instance="n-1", scope="participant"}
+        values: 0+60x40
+    alert_rule_test:
+      - alertname: AmendsSagaStalled
+        eval_time: 15m
+      - alertname: AmendsSagaStalled
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop}
+            exp_annotations:
+              summary: "a saga has retried a call for 20m 0s"
+              description: A participant is missing, unreachable or keeps asking for a retry.
+              runbook: docs/guides/alerts.md#amendssagastalled
+      - alertname: AmendsEverythingHeld
+        eval_time: 15m
+      - alertname: AmendsEverythingHeld
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop}
+            exp_annotations:
+              summary: "all calls have been on hold for 16m 0s"
+              description: No saga can call a participant until an operator releases the hold.
+              runbook: docs/guides/alerts.md#amendseverythingheld
+      - alertname: AmendsHoldOld
+        eval_time: 30m
+      - alertname: AmendsHoldOld
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, scope: participant}
+            exp_annotations:
+              summary: "a participant has been on hold for 31m 0s"
+              description: Its sagas wait or time out until an operator releases the hold.
+              runbook: docs/guides/alerts.md#amendsholdold
+
+  - name: only a method without any answer and without a hold fails
+    interval: 1m
+    input_series:
+      - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="a", outcome="not_sent"}
+        values: 1+1x20
+      - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="b", outcome="unknown"}
+        values: 1+1x20
+      - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="b", outcome="rejected"}
+        values: 1+1x20
+      - series: amends_call_duration_seconds_count{job="held", instance="n-1", method="a", outcome="not_sent"}
+        values: 1+1x20
+      - series: amends_hold_oldest_age_seconds{job="held", instance="n-1", scope="participant"}
+        values: 1+60x20
+    alert_rule_test:
+      - alertname: AmendsCallsFailing
+        eval_time: 9m
+      - alertname: AmendsCallsFailing
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, method: a}
+            exp_annotations:
+              summary: "every call of a fails"
+              description: Sagas that need this method wait, roll back or skip the step.
+              runbook: docs/guides/alerts.md#amendscallsfailing
+
+  - name: the first abandoned saga fires, and a gap in the scrapes does not repeat it
+    interval: 1m
+    input_series:
+      - series: amends_saga_given_up_total{job="shop", instance="n-1", definition="d", reason="idle_timeout"}
+        values: _x5 1x70 stale _x4 1x80
+      - series: amends_node_fenced_total{job="shop", instance="n-1"}
+        values: 0x75 stale _x4 0x80
+    alert_rule_test:
+      - alertname: AmendsSagasGivenUp
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, definition: d, reason: idle_timeout}
+            exp_annotations:
+              summary: "sagas of d were rolled back: idle_timeout"
+              description: A timeout or a failing call ended sagas that nobody rejected or aborted.
+              runbook: docs/guides/alerts.md#amendssagasgivenup
+      - alertname: AmendsSagasGivenUp
+        eval_time: 138m
+
+  - name: steps are refused
+    interval: 1m
+    input_series:
+      - series: amends_api_errors_total{job="shop", instance="n-1", method="s/ExecuteStep", reason="permission_denied"}
+        values: 1+1x20
+    alert_rule_test:
+      - alertname: AmendsRequestsRefused
+        eval_time: 14m
+      - alertname: AmendsRequestsRefused
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, reason: permission_denied}
+            exp_annotations:
+              summary: "steps, commits or signals are refused: permission_denied"
+              description: Sagas that depend on these requests cannot advance.
+              runbook: docs/guides/alerts.md#amendsrequestsrefused
+
+  - name: a node that never joins, and an old certificate
+    interval: 1m
+    input_series:
+      - series: amends_node_fenced_total{job="shop", instance="n-1"}
+        values: 0x10
+      - series: amends_certificate_lifetime_used{job="shop", instance="n-1"}
+        values: 0.95x10
+    alert_rule_test:
+      - alertname: AmendsNodeNotReady
+        eval_time: 4m
+      - alertname: AmendsNodeNotReady
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, instance: n-1}
+            exp_annotations:
+              summary: "n-1 is running but has not joined the ledger"
+              description: This node serves no requests and runs no sagas.
+              runbook: docs/guides/alerts.md#amendsnodenotready
+      - alertname: AmendsCertificateExpiring
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, instance: n-1}
+            exp_annotations:
+              summary: "the certificate of n-1 is about to expire"
+              description: Clients and participants cannot connect once it has expired.
+              runbook: docs/guides/alerts.md#amendscertificateexpiring
+
+  - name: one of two ledgers falls silent
+    interval: 1m
+    input_series:
+      - series: amends_sweeper_last_pass_age_seconds{job="shop", instance="n-1"}
+        values: 0.4x2 stale
+      - series: amends_sweeper_last_pass_age_seconds{job="bank", instance="n-1"}
+        values: 0.4x10
+    alert_rule_test:
+      - alertname: AmendsSilent
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop}
+            exp_annotations:
+              summary: "no coordinator reports metrics"
               description: No coordinator is running or being scraped, so no other amends alert can fire.
               runbook: docs/guides/alerts.md#amendssilent

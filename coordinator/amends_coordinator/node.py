@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
 _log = get_logger("amends.node")
 _MICROS = 1_000_000
+MAX_MEASURE_PAUSE_S = 120.0
 SLOW_OPEN_S = 1.0
 """Calls wait this long for the ledger to open. After that, health checks are answered and others get UNAVAILABLE."""
 
@@ -73,9 +74,9 @@ class Coordinator:
         ids, clock = SystemIds(), LedgerClock(SystemClock())
         # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
-        self._settings, security = settings, security or Security(settings)
+        self._security = security = security or Security(settings)
         self._server = server or ApiServer(api_settings(settings, security, embedding))
-        self._clock, self._embedding = clock, embedding
+        self._settings, self._clock, self._embedding = settings, clock, embedding
         self._ledger, self._exports = ledger, exports
         self._ledger_is_open = False
         self._logs = LogTelemetry() if on_event is None else EventFeed(on_event, clock=clock)
@@ -235,10 +236,17 @@ class Coordinator:
             clock=self._clock, last_pass=lambda: self._engine.last_pass_time, loads=self._participants.loads
         )
         while True:
+            began_s = self._clock.elapsed_s()
+            exports.gauges.certificate_lifetime_used = self._security.certificate_lifetime_used()
             with suppress(LedgerError):  # the sweeper reports outages
-                is_reporter = self._engine.membership.is_oldest
-                exports.gauges.measured(await self._ledger.measure(self._clock.now()) if is_reporter else None)
-            await asyncio.sleep(exports.config.interval_s)
+                if self._engine.membership.is_oldest:
+                    measures = await self._ledger.measure(self._clock.now())
+                    exports.gauges.measured(measures, await self._ledger.list_holds())
+                else:
+                    exports.gauges.measured(None)
+            # The queries visit every unfinished saga. With very many, they run less often.
+            spent_s = self._clock.elapsed_s() - began_s
+            await asyncio.sleep(max(exports.config.interval_s, min(4 * spent_s, MAX_MEASURE_PAUSE_S)))
 
     async def _watch_health(self) -> None:
         """Report NOT_SERVING while the ledger fails, or the sweeper has made no pass for a whole lease."""

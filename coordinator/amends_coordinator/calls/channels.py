@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 MAX_CHANNELS = 1_000
 FRAMING_BYTES = 64 << 10
 DIAGNOSIS_TTL_S = 1.0
+HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
 TRAILERS_LIMIT_BYTES = 1 << 20
 """Above its default of 8 KiB gRPC drops replies at random, which would turn a long rejection into an unknown outcome.
@@ -56,8 +57,9 @@ class Connection:
         if self.channel.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             return ""
         if time.monotonic() - self._diagnosed_s >= DIAGNOSIS_TTL_S:
+            check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(HEALTH_CHECK)
             try:
-                await self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=DIAGNOSIS_TTL_S)
+                await check(b"", timeout=DIAGNOSIS_TTL_S)
             except grpc.aio.AioRpcError as error:
                 self._connect_error, self._diagnosed_s = error.details() or "", time.monotonic()
         return self._connect_error

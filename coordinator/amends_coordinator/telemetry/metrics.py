@@ -10,19 +10,22 @@ from typing import TYPE_CHECKING
 
 from opentelemetry.metrics import CallbackOptions, Observation
 
-from amends_coordinator.core.model.states import Outcome, SagaState
+from amends_coordinator.core.client_driven import IDLE_TIMEOUT
+from amends_coordinator.core.decide import TIMED_OUT
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState
+from amends_coordinator.ports.ledger.holds import HoldScope
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from opentelemetry.metrics import Meter
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
-    from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Measures
+    from amends_coordinator.ports.ledger.holds import Hold
     from amends_coordinator.telemetry.aggregation import LocalAggregates, Record
 
 LABEL_VALUE_LIMIT = 1_000
@@ -42,6 +45,10 @@ OUTCOMES = {
 }
 """A repaired saga is counted twice: as compensation_failed and as compensated."""
 
+TIMEOUT_REASONS = {TIMED_OUT: "saga_timeout", IDLE_TIMEOUT: "idle_timeout"}
+CALL_FAILED = "call_failed"
+_FAULTS = frozenset({Outcome.UNKNOWN, Outcome.NOT_SENT, Outcome.WIRING_FAULT})
+
 
 class Label:
     """Bounds the cardinality of one label."""
@@ -49,6 +56,10 @@ class Label:
     def __init__(self, limit: int = LABEL_VALUE_LIMIT) -> None:
         self._limit = limit
         self._known: set[str] = set()
+
+    def is_new(self, value: str) -> bool:
+        """Return whether `of` would add the value."""
+        return value not in self._known and len(self._known) < self._limit
 
     def of(self, value: str) -> str:
         """Return the value, or "other" once the limit is reached."""
@@ -78,6 +89,7 @@ class Metrics:
         self._started = saga_counter(names.METRIC_STARTED, "Sagas started.")
         self._ended = saga_counter(names.METRIC_ENDED, "Sagas that reached an outcome.")
         self._unproven = counter(names.METRIC_UNPROVEN, "{saga}", "Sagas whose outcome rests on an assumption.")
+        self._given_up = counter(names.METRIC_GIVEN_UP, "{saga}", "Sagas rolled back by a timeout or a failing call.")
         self._duration = histogram(names.METRIC_DURATION, "s", "Time from a saga's start to its end.", SAGA_BOUNDS_S)
         self._compensation = histogram(
             names.METRIC_COMPENSATION_DURATION, "s", "Time from a saga's failure to COMPENSATED.", SAGA_BOUNDS_S
@@ -97,16 +109,18 @@ class Metrics:
         )
         for alerted in (self._late, self._driver_failed, self._unavailable, self._fenced):
             alerted.add(0)  # an alert on increase misses a series that starts at 1
+        for reason in DeadLetterReason:
+            self.letters_opened(reason, 0)
         _observe(meter, gauges)
 
     def saga_started(self, saga: Saga) -> None:
-        self._started(1, {names.LABEL_DEFINITION: self._definitions.of(saga.plan.name)})
+        self._started(1, {names.LABEL_DEFINITION: self._definition(saga)})
 
     def saga_moved(self, saga: Saga) -> None:
         outcome = OUTCOMES.get(saga.state)
         if outcome is None:
             return
-        definition = self._definitions.of(saga.plan.name)
+        definition = self._definition(saga)
         labels = {names.LABEL_DEFINITION: definition, names.LABEL_OUTCOME: outcome}
         self._ended(1, labels)
         if not saga.state.ended:
@@ -119,6 +133,17 @@ class Metrics:
         if saga.state is SagaState.COMPENSATED and saga.failure is not None:
             spent_s = max(0, ended_time - saga.failure.time) / MICROS
             self._compensation(spent_s, {names.LABEL_DEFINITION: definition})
+            if reason := _give_up_reason(saga):
+                self._given_up.add(1, {names.LABEL_DEFINITION: definition, names.LABEL_REASON: reason})
+
+    def _definition(self, saga: Saga) -> str:
+        """Return the saga's label. Its rare events start at 0, so that Prometheus sees the reset after a restart."""
+        name = saga.plan.name
+        if self._definitions.is_new(name):
+            self._unproven.add(0, {names.LABEL_DEFINITION: name})
+            for reason in (*TIMEOUT_REASONS.values(), CALL_FAILED):
+                self._given_up.add(0, {names.LABEL_DEFINITION: name, names.LABEL_REASON: reason})
+        return self._definitions.of(name)
 
     def dead_letter_opened(self, letter: DeadLetter) -> None:
         self.letters_opened(letter.reason, 1)
@@ -157,6 +182,19 @@ class Metrics:
         self._batch_duration(duration_s, {})
 
 
+def _give_up_reason(saga: Saga) -> str:
+    """Classify a rollback. It is empty if someone decided it, as by a rejection, an abort or a withheld signal."""
+    if (failure := saga.failure) is None:
+        return ""
+    if failure.step is None:
+        return TIMEOUT_REASONS.get(failure.reason, "")
+    action = saga.intent(failure.step, Direction.ACTION)
+    if action is None or action.by_client:
+        return ""
+    failed = not action.attempts or action.attempts[-1].outcome in _FAULTS or failure.reason == "POLL_TIMED_OUT"
+    return CALL_FAILED if failed else ""
+
+
 def _observe(meter: Meter, gauges: Gauges) -> None:
     def gauge(name: str, unit: str, description: str, label: str, read: Callable[[], Mapping[str, float]]) -> None:
         def observe(_: CallbackOptions) -> Iterable[Observation]:
@@ -169,7 +207,11 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     gauge(names.METRIC_DEAD_LETTER_OPEN, "{dead_letter}", "Open dead letters.", "", gauges.open_dead_letters)
     gauge(names.METRIC_IN_FLIGHT, "{call}", "Calls in flight.", participant, gauges.in_flight)
     gauge(names.METRIC_QUEUE, "{call}", "Calls waiting for participant capacity.", participant, gauges.queued)
+    gauge(names.METRIC_HOLD_OLDEST_AGE, "s", "Age of the oldest hold, or 0.", names.LABEL_SCOPE, gauges.oldest_holds)
+    used = "Share of the validity period that the node's TLS certificate has spent, or 0."
+    gauge(names.METRIC_CERTIFICATE_USED, "{lifetime}", used, "", lambda: {"": gauges.certificate_lifetime_used})
     for name, description, read in (
+        (names.METRIC_STALLED_OLDEST_AGE, "Longest time without progress during retries, or 0.", gauges.oldest_stalled),
         (names.METRIC_DEAD_LETTER_OLDEST_AGE, "Age of the oldest open dead letter, or 0.", gauges.oldest_dead_letter),
         (names.METRIC_COMPENSATING_OLDEST_AGE, "Age of the oldest active rollback, or 0.", gauges.oldest_compensating),
         (names.METRIC_DUE_LAG, "Delay of the most overdue unclaimed saga, or 0.", gauges.due_lag),
@@ -187,7 +229,9 @@ class Gauges:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self.certificate_lifetime_used = 0.0
         self._measures: Measures | None = None
+        self._holds: Sequence[Hold] = ()
         self._last_pass: Callable[[], Instant | None] = lambda: None
         self._loads: Callable[[], Iterable[tuple[str, int, int]]] = lambda: ()
 
@@ -202,8 +246,8 @@ class Gauges:
         self._clock = clock
         self._measures, self._last_pass, self._loads = None, last_pass, loads
 
-    def measured(self, measures: Measures | None) -> None:
-        self._measures = measures
+    def measured(self, measures: Measures | None, holds: Sequence[Hold] = ()) -> None:
+        self._measures, self._holds = measures, holds
 
     def running(self) -> Mapping[str, float]:
         measures = self._measures
@@ -220,6 +264,16 @@ class Gauges:
     def oldest_compensating(self) -> Mapping[str, float]:
         measures = self._measures
         return {} if measures is None else {"": self._age_s(measures.oldest_compensating_time)}
+
+    def oldest_stalled(self) -> Mapping[str, float]:
+        measures = self._measures
+        return {} if measures is None else {"": self._age_s(measures.oldest_stalled_time)}
+
+    def oldest_holds(self) -> Mapping[str, float]:
+        if self._measures is None:
+            return {}
+        oldest = {hold.key.scope: hold.created_time for hold in reversed(self._holds)}
+        return {scope.lower(): self._age_s(oldest.get(scope)) for scope in HoldScope}
 
     def due_lag(self) -> Mapping[str, float]:
         measures = self._measures

@@ -102,6 +102,10 @@ GRPC = "grpc"
 METRIC_STARTED = "amends.saga.started"
 METRIC_ENDED = "amends.saga.ended"
 METRIC_UNPROVEN = "amends.saga.unproven"
+METRIC_GIVEN_UP = "amends.saga.given_up"
+METRIC_STALLED_OLDEST_AGE = "amends.saga.stalled.oldest_age"
+METRIC_HOLD_OLDEST_AGE = "amends.hold.oldest_age"
+METRIC_CERTIFICATE_USED = "amends.certificate.lifetime_used"
 METRIC_RUNNING = "amends.saga.running"
 METRIC_DURATION = "amends.saga.duration"
 METRIC_COMPENSATION_DURATION = "amends.compensation.duration"
@@ -126,6 +130,7 @@ LABEL_DEFINITION = "definition"
 LABEL_OUTCOME = "outcome"
 LABEL_STATE = "state"
 LABEL_REASON = "reason"
+LABEL_SCOPE = "scope"
 LABEL_METHOD = "method"
 LABEL_DIRECTION = "direction"
 LABEL_PARTICIPANT = "participant"
@@ -134,6 +139,8 @@ LABELS: Mapping[str, tuple[str, ...]] = {
     METRIC_STARTED: (LABEL_DEFINITION,),
     METRIC_ENDED: (LABEL_DEFINITION, LABEL_OUTCOME),
     METRIC_UNPROVEN: (LABEL_DEFINITION,),
+    METRIC_GIVEN_UP: (LABEL_DEFINITION, LABEL_REASON),
+    METRIC_HOLD_OLDEST_AGE: (LABEL_SCOPE,),
     METRIC_RUNNING: (LABEL_STATE,),
     METRIC_DURATION: (LABEL_DEFINITION, LABEL_OUTCOME),
     METRIC_COMPENSATION_DURATION: (LABEL_DEFINITION,),

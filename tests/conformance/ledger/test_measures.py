@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import Ledger
 from tests.support.ledger.commands import cause, letter, parked, put
-from tests.support.ledger.sagas import after, new, saga, write
+from tests.support.ledger.sagas import after, intent, new, saga, succeeded, write
 
 ALL_OPEN = (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED)
 
@@ -40,6 +40,23 @@ async def test_oldest_due_time_covers_only_unowned_overdue_sagas(ledger: Ledger)
     await ledger.start(new(backward, owner=None))
     assert (await ledger.measure(after(10))).oldest_due_time is None
     assert (await ledger.measure(after(26))).oldest_due_time == after(20)
+
+
+async def test_oldest_stalled_time_covers_only_retried_calls(ledger: Ledger) -> None:
+    first = intent("reserve")
+    backoff = replace(first, next_attempt_time=after(99))
+    intents = {
+        "first-attempt": first,
+        "poll": replace(succeeded(first, time=after(1)), state=IntentState.PENDING, next_attempt_time=after(99)),
+        "signal": replace(backoff, state=IntentState.WAITING),
+        "effect": replace(first, method="", attempt=2),
+    }
+    for name, each in intents.items():
+        await ledger.start(new(replace(saga(name), intents=(each,))))
+    assert (await ledger.measure(after(10))).oldest_stalled_time is None
+    for time, each in ((7, backoff), (5, replace(first, attempt=2))):
+        await ledger.start(new(replace(saga(f"retried-{time}", time=after(time)), intents=(each,))))
+        assert (await ledger.measure(after(10))).oldest_stalled_time == after(time)
 
 
 async def test_open_dead_letters_are_counted(ledger: Ledger) -> None:

@@ -114,6 +114,15 @@ def test_renewal_takes_effect_when_it_becomes_valid(site, monkeypatch):
     assert credentials.tls_material(local=True).chain == chain
 
 
+def test_lifetime_gauge_follows_the_certificate_in_use(site):
+    ca = site.authority.cert_pem.bytes()
+    write(site, "coordinator", ca, *issue(site, days=(-19, 1)))
+    security = Security(Settings(**site.settings))
+    for days, used in (((-2, -1), 0.95), ((-1, 3), 0.25)):
+        write(site, "coordinator", ca, *issue(site, days=days))
+        assert security.certificate_lifetime_used() == pytest.approx(used, abs=0.01)
+
+
 def test_client_only_certificate_cannot_serve(site):
     usage = x509.ExtendedKeyUsageOID.CLIENT_AUTH
     write(site, "client", site.authority.cert_pem.bytes(), *issue(site, usage=usage))

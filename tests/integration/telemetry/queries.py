@@ -21,6 +21,7 @@ PROMETHEUS_LABELS = frozenset({"job", "instance", "le"})
 """Labels that Prometheus itself puts on a series."""
 
 _ALERT = re.compile(r"^      - alert: (?P<name>\w+)\n(?P<body>(?:^(?:        .*)?\n)+)", re.MULTILINE)
+_RECORD = re.compile(r"^      - record: (?P<name>\S+)\n(?P<body>(?:^        .*\n)+)", re.MULTILINE)
 _EXPRESSION = re.compile(r"^        expr: (?:>-\n(?P<folded>(?:^          .*\n)+)|(?P<line>.*)\n)", re.MULTILINE)
 _RUNBOOK = re.compile(r"^          runbook: (?P<link>.*)$", re.MULTILINE)
 _SERIES = re.compile(r"\b(?P<name>(?:amends|process)_\w+)(?:\{(?P<matchers>[^}]*)\})?")
@@ -45,15 +46,22 @@ class QueryTerms:
 
 
 def alerts(text: str) -> list[Alert]:
-    """Parse rules laid out like alerts.yaml. promtool validates the YAML itself."""
+    """Parse rules laid out like alerts.yaml. Each recorded series is replaced by its rule, for `query_terms`."""
     found: list[Alert] = []
+    recorded = {rule["name"]: _expression(rule["body"]) for rule in _RECORD.finditer(text)}
     for rule in _ALERT.finditer(text):
-        expression, runbook = _EXPRESSION.search(rule["body"]), _RUNBOOK.search(rule["body"])
-        assert expression is not None, f"{rule['name']} has no expression"
+        expression, runbook = _expression(rule["body"]), _RUNBOOK.search(rule["body"])
         assert runbook is not None, f"{rule['name']} has no runbook"
-        words = (expression["folded"] or expression["line"]).split()
-        found.append(Alert(name=rule["name"], expression=" ".join(words), runbook=runbook["link"]))
+        for name in reversed(recorded):
+            expression = expression.replace(name, f"({recorded[name]})")
+        found.append(Alert(name=rule["name"], expression=expression, runbook=runbook["link"]))
     return found
+
+
+def _expression(body: str) -> str:
+    expression = _EXPRESSION.search(body)
+    assert expression is not None, f"no expression in {body}"
+    return " ".join((expression["folded"] or expression["line"]).split())
 
 
 def dashboard_queries() -> Iterator[str]:

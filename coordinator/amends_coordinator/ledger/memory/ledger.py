@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
@@ -371,7 +371,13 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
         oldest_compensating_time=min(
             (saga.failure.time for saga in compensating if saga.failure is not None), default=None
         ),
+        oldest_stalled_time=min((each.saga.progress_time for each in unheld if _retries(each.saga)), default=None),
     )
+
+
+def _retries(saga: Saga) -> bool:
+    calls = (intent for intent in saga.intents if intent.waiting or (intent.in_flight and intent.attempt > 1))
+    return any(call.method and all(each.outcome is not Outcome.SUCCEEDED for each in call.attempts) for call in calls)
 
 
 def _matches(wanted: SagaFilter, record: Record) -> bool:

@@ -260,6 +260,8 @@ class Measures:
         oldest_open_time: When the oldest open dead letter was opened.
         oldest_due_time: The earliest due time of an overdue saga without an owner.
         oldest_compensating_time: When the longest-running rollback began.
+        oldest_stalled_time: The earliest `progress_time` of a saga with a call that is being retried. Polls and held
+            sagas do not count.
     """
 
     unfinished: Mapping[SagaState, int]
@@ -267,6 +269,7 @@ class Measures:
     oldest_open_time: Instant | None
     oldest_due_time: Instant | None
     oldest_compensating_time: Instant | None
+    oldest_stalled_time: Instant | None
 
 
 UNLIMITED_QUOTA = ClaimQuota(each=1_000_000_000)

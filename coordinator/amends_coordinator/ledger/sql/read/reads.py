@@ -15,7 +15,7 @@ from sqlalchemy import Select, and_, bindparam, case, false, func, literal, sele
 from amends_coordinator.core.model.client import TEMPLATE_NAME, ClientPlan, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.saga import FORMAT, STEP_DONE
-from amends_coordinator.core.model.states import Direction, SagaState
+from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
@@ -533,7 +533,26 @@ def measure(connection: Connection, now: Instant) -> Measures:
         oldest_open_time=oldest_open_time,
         oldest_due_time=_oldest_due_time(connection, now),
         oldest_compensating_time=connection.execute(compensating).scalar(),
+        oldest_stalled_time=_oldest_stalled_time(connection),
     )
+
+
+def _oldest_stalled_time(connection: Connection) -> Instant | None:
+    """Only a poll is still pending after a successful attempt. The subquery keeps ended sagas' intents unread."""
+    saga, intent = schema.saga, schema.intent
+    retried = (
+        select(intent.c.position)
+        .where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, intent.c.method != "")
+        .where((intent.c.attempt > 1) | intent.c.next_attempt_time.is_not(None))
+        .where(~intent.c.attempts.contains(f'"{Outcome.SUCCEEDED.value}"'))
+        .limit(1)
+        .scalar_subquery()
+    )
+    return connection.execute(
+        select(func.min(saga.c.progress_time))
+        .where(text(schema.ACTIVE), ~saga.c.waits_for.startswith(ON_HOLD))
+        .where(retried.is_not(None), schema.PAUSED_TIME.is_(None))
+    ).scalar()
 
 
 def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
