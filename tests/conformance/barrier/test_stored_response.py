@@ -1,17 +1,25 @@
 """After a lost reply, a function step's compensation gets the response that the barrier stored (S4)."""
 
+import uuid
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
 from functools import partial
 from types import SimpleNamespace
 
 import grpc
 import pytest
 from google.protobuf.message_factory import GetMessageClass
+from pydantic import BaseModel, field_validator
+from sqlalchemy import NullPool, create_engine, event
+from sqlalchemy.orm import sessionmaker
 
 import amends.django
-from amends import ParticipantServer, Service, barrier
+from amends import Compensated, Guarantee, ParticipantServer, Saga, Service, barrier
 from amends._definition.payloads import to_message
+from amends.participant._dispatch import functions, stored_responses
+from amends.testing import Rehearsal, run
 from tests.support.barrier.django_rig import django_rig_at
 from tests.support.barrier.stage import NO_COORDINATOR, Step, rig_at
 
@@ -136,3 +144,46 @@ async def test_a_function_that_never_uses_the_barrier_gets_none():
     async with process(service, Seat("a")) as call:
         assert [await call(each) for each in ("action", "compensation")] == ["OK"] * 2
     assert seen == [None]
+
+
+class Fare(BaseModel):
+    price: Decimal
+    paid_at: datetime | None = None
+    token: str = ""
+
+    @field_validator("token")
+    @classmethod
+    def draw(cls, token):
+        return token or uuid.uuid4().hex
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_saga_undoes_the_values_that_the_action_saw(sqlite_url, monkeypatch, restarted):
+    """The only attempt commits and then fails. After a restart, the validator would draw another token."""
+    if restarted:
+        monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", 0)
+        monkeypatch.setattr(stored_responses.StoredResponses, "action", lambda _, behaviour: behaviour)
+    service, done, undone = Service("stored.Fares", guarantee=Guarantee.BARRIER), [], []
+
+    @service.step
+    def pay(request: Fare) -> Fare:
+        with barrier.transaction(sessions) as session:
+            event.listen(session, "after_commit", lambda _: 1 / 0)
+            done.append((request, Fare(price=Decimal("1.50"), paid_at=datetime(2030, 1, 2, tzinfo=UTC))))
+            return done[0][1]
+
+    @pay.compensate
+    def refund(request: Fare, paid: Fare | None) -> None:
+        with barrier.transaction(sessions):
+            undone.append((request, paid))
+
+    saga = Saga("fare", input=Seat)
+    saga.step("pay", pay.bind(Fare)(price=Decimal("2.0"), token=""), at_most_once=True)
+    sessions = sessionmaker(create_engine(sqlite_url, poolclass=NullPool))
+
+    async def main():
+        async with Rehearsal({"fares": [service]}) as rehearsal:
+            assert isinstance(await rehearsal.run(saga, Seat("a")), Compensated)
+
+    run(main)
+    assert repr(undone) == repr(done) != "[]"
