@@ -1,5 +1,6 @@
 """`make stack-demo`: places four orders in the Django shop, kills it during the last, and audits both sides."""
 
+import json
 import os
 import re
 import signal
@@ -7,11 +8,10 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
-
-import httpx
 
 from amends import AmendsError, SagaNotFoundError, SyncSagaClient, embedded_address
 from amends.v1.saga_pb2 import Intent, Saga
@@ -48,7 +48,10 @@ class Application(ExitStack):
     def place(self, order: str, story: str, *, card: str = "valid", country: str = "Norway") -> None:
         """Post an order."""
         cart = {"order": order, "title": "Middlemarch", "cents": CENTS, "card": card, "country": country}
-        httpx.post(f"{self.url()}/orders", json=cart, timeout=TIMEOUT_S, trust_env=False).raise_for_status()
+        with closing(HTTPConnection(self.url().removeprefix("http://"), timeout=TIMEOUT_S)) as connection:
+            connection.request("POST", "/orders", json.dumps(cart), {"Content-Type": "application/json"})
+            if connection.getresponse().status != 202:
+                raise DemoFailedError(f"the shop refused order {order}; log tail:\n{self.process.log_tail()}")
         print(f"{order:<11} {story}", flush=True)
 
     def saga(self, order: str) -> Saga:
@@ -101,7 +104,7 @@ def main() -> int:
     with TemporaryDirectory(prefix="amends-stack-") as folder, payment_api() as api:
         try:
             states = run_orders(Path(folder), api)
-        except (DemoFailedError, AmendsError, httpx.HTTPError, KeyboardInterrupt) as error:
+        except (DemoFailedError, AmendsError, OSError, KeyboardInterrupt) as error:
             print(f"stack_demo: failed: {str(error) or 'interrupted'}", file=sys.stderr)
             return 1
         lines, inconsistent = audit(states, read_shop(Path(folder) / "shop.db"), list(api.charges.values()))
