@@ -130,7 +130,7 @@ class ParticipantTypes:
         for each in declared.method if declared else ():
             if each.name == name:
                 options = each.options.Extensions[annotations_pb2.step]
-                named: tuple[object, ...] = (options.compensation, options.lookup)  # invalid UTF-8 is `bytes`
+                named: list[object] = [options.compensation, options.lookup]  # invalid UTF-8 is `bytes`
                 yield from (other for other in named if isinstance(other, str))
 
     def add_method(self, method: str) -> None:
