@@ -82,11 +82,9 @@ class Coordinator:
         self._logs = LogTelemetry() if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
-        lease_us = round(settings.participant_lease_s * _MICROS)
+        lease_us, grants = round(settings.participant_lease_s * _MICROS), security.rules.grants
         new_registry = Registry if embedding is None else partial(EmbeddedRegistry, embedding.participant)
-        self._registry = new_registry(
-            ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=security.rules.grants
-        )
+        self._registry = new_registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=grants)
         secrets = Secrets(settings.secrets_dir)
         self._capacity = SharedCapacity(ledger, node=self.node, clock=clock, holds_lease=self._holds_lease)
         self._participants = UnaryParticipants(
