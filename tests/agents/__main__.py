@@ -6,7 +6,7 @@ from collections import Counter
 
 from tests.agents.world import replay_command, run_seed
 
-TOTALS = ("committed", "compensated", "answers", "kills", "races", "retries", "warned", "violations")
+TOTALS = ("committed", "compensated", "answers", "kills", "races", "retries", "unproven", "violations")
 
 
 def main():

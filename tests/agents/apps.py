@@ -22,7 +22,7 @@ from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, current_saga, saga_stage, saga_tool
 from amends.adk._history import REPEATED
 from storefront.pipeline import cancel_order
-from tests.agents.trees import LOOPING, Call, Node, calls_of
+from tests.agents.trees import ITEMS, LOOPING, UNCLEAR, Call, Node, calls_of, job_of
 
 IDLE_TIMEOUT = timedelta(minutes=10)
 TOOLS = {"repeat": "work", "reject": "work", "raise": "crash", "abort": "cancel_order", "escalate": "exit_loop"}
@@ -131,7 +131,8 @@ class Routing(Custom):
     """Chooses a stage outside `sub_agents` each time that it starts. It may yield, and ignore, an `agent_state`."""
 
     async def _run_async_impl(self, ctx):
-        WORLD[-1].excuses |= {"an ignored agent_state"} if self.name in WORLD[-1].checkpoints else set()
+        if self.name in WORLD[-1].checkpoints:
+            WORLD[-1].doubt("an ignored agent_state")
         await own(f"{self.name}_first", "same")
         name = f"{self.name}_{WORLD[-1].choice()}"
         async for event in saga_stage(work, name=name, request=lambda state: Job(self.name)).run_async(ctx):
@@ -151,7 +152,7 @@ class Continuing(Custom):
         for part in (f"{self.name}_first", *self.sub_agents, self.name):
             name, is_paused = f"{part}_own" if isinstance(part, str) else part.name, False
             if name in world.database:
-                current_saga().keep(*[name] * (world.case.resume == "rerun"))
+                world.skip(name)
                 continue
             if isinstance(part, str):
                 await own(part, "own")
@@ -179,12 +180,14 @@ class Looping(Custom):
 
     async def _run_async_impl(self, ctx):
         world, child, way = WORLD[-1], self.sub_agents[0], int(self.name[-1]) % 7
+        world.start(self.name, hides_items=way > 3)
         for item in (f"{self.name}_a", f"{self.name}_b"):
             if item in world.database:
-                current_saga().keep(*[child.name] * (world.case.resume == "rerun"))
+                world.skip(child.name)
                 continue
             models = child.sub_agents if not isinstance(child, LlmAgent) else [child]
             world.items |= {each.name: item[-1] for each in models}
+            world.hidden |= {each.name for each in models if way > 3}
             if way == 0:
                 yield self.event(ctx).model_copy(update={"content": types.ModelContent(item)})
             elif way == 1:
@@ -204,6 +207,71 @@ class Looping(Custom):
                 return
             world.database |= {item} if self.continues else set()
             await world.may_die()
+
+
+class Unclear(Custom):
+    """Runs its child for each item, which it holds in a variable.
+
+    * "equal_stage" and "equal_tool" make one request for every item. They continue midway, unless "rerun" forbids it.
+    * "queue" has a stage whose `request` takes the next item from a queue.
+    * "shortened" continues midway even with "rerun". An instruction function reads its item.
+    * "changing" starts from the top, and writes each item with a time.
+    * "filled" continues midway. A `before_tool_callback` puts its item in the arguments.
+    """
+
+    node: Any
+
+    async def _run_async_impl(self, ctx):
+        world, kind = WORLD[-1], self.node.kind
+        world.start(self.name, hides_items=True)
+        is_from_top = kind == "changing" or (kind.startswith("equal") and world.case.resume == "rerun")
+        queue = world.queues.setdefault(self.name, [job_of(self.node, item) for item in ITEMS])
+        for number, item in enumerate(
+            [each for each in ITEMS if is_from_top or (self.name, each) not in world.database]
+        ):
+            if kind == "queue" and not queue:
+                return
+            world.items[self.name] = job_of(self.node, item)
+            world.counts["second_turns"] += bool(number)
+            if kind == "changing":
+                yield self.event(ctx, state_delta={self.name: f"{item} at {world.counts['kills']}"})
+            async for event in self.sub_agents[0].run_async(ctx):
+                yield event
+            world.database.add((self.name, item))
+            await world.may_die(chance=0.3)
+
+
+class Buyer(BaseLlm):
+    """Makes one call in each turn, for the job that its instruction names."""
+
+    model: str = "scripted"
+
+    async def generate_content_async(self, llm_request, stream=False):
+        await WORLD[-1].may_die()
+        job = llm_request.config.system_instruction.partition("Buy ")[2].partition(".")[0]
+        call = types.Part.from_function_call(name="work", args={"name": job})
+        has_result = llm_request.contents[-1].parts[0].function_response
+        yield LlmResponse(content=types.ModelContent([types.Part(text="Done.") if has_result else call]))
+
+
+def unclear(world, node):
+    def fill(tool, args, tool_context):
+        args["name"] = world.items[node.name]
+
+    name, kind = f"{node.name}_child", node.kind
+    if kind in ("equal_stage", "queue"):
+        child = saga_stage(
+            work, name=name, request=lambda _: Job(world.queues[node.name].pop(0) if kind == "queue" else node.name)
+        )
+    else:
+        child = LlmAgent(
+            name=name, model=Buyer(), tools=[saga_tool(work, repeatable=kind in ("equal_tool", "changing"))]
+        )
+        child.instruction = (
+            f"Buy {node.name}." if kind in ("equal_tool", "filled") else lambda _: f"Buy {world.items[node.name]}."
+        )
+        child.before_tool_callback = fill if kind == "filled" else None
+    return Unclear(name=node.name, node=node, sub_agents=[child])
 
 
 class Model(BaseLlm):
@@ -249,7 +317,8 @@ class Model(BaseLlm):
         elif self.exit_at and not responses and (ended + 1) % self.exit_at == 0:
             parts = [types.Part.from_function_call(name="exit_loop", args={})]
         elif turn:
-            tag = f"{self.world.tag(self.node.name, self.context)}x{self.world.iteration(self.node.name, ended)}"
+            item = self.world.iteration(self.node.name, ended, responses)
+            tag = f"{self.world.tag(self.node.name, self.context)}x{item}"
             parts = [self.call(each, tag, number) for number, each in enumerate(turn)]
         elif "finish_task" in llm_request.tools_dict:
             parts = [types.Part.from_function_call(name="finish_task", args={"result": "Done."})]
@@ -314,8 +383,8 @@ def model_agent(world, node, text="Done.", exit_at=0, client=None, **options):
 
 
 def build(world, node, client):
-    if node.kind == "model":
-        return model_agent(world, node, client=client)
+    if node.kind in ("model", *UNCLEAR):
+        return model_agent(world, node, client=client) if node.kind == "model" else unclear(world, node)
     if node.kind in ("stage", "asking"):
         asks = node.kind == "asking"
         return saga_stage(work, name=node.name, request=lambda state: Job(node.name), require_confirmation=asks)

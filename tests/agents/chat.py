@@ -130,7 +130,10 @@ class Chat:
         await sessions.create_session(app_name="app", user_id="u", session_id="s", state=state)
 
     async def send(self, *parts, until=never, kill=never, **options):
-        """Run until the end, or an event at which to stop reading or to die. Return the status and the reason."""
+        """Run until the end, or an event at which to stop reading or to die. Return the status and the reason.
+
+        An unproven commit has the status "unproven" here, so that no test takes it for a plain one.
+        """
 
         def on_event(event):
             self.events.append(event)
@@ -141,7 +144,9 @@ class Chat:
         message = types.UserContent(list(parts)) if parts else None
         events = self.runner().run_async(user_id="u", session_id="s", new_message=message, **options)
         await self.process.consume(events, on_event)
-        return self.state.get("saga_status"), self.state.get("saga_reason")
+        status = self.state.get("saga_status")
+        is_unproven = status == "committed" and self.state["saga_unproven"]
+        return "unproven" if is_unproven else status, self.state.get("saga_reason")
 
     async def resume(self, **options):
         return await self.send(invocation_id=self.events[0].invocation_id, **options)

@@ -16,7 +16,7 @@ from tests.agents.chat import Job, agent, effects, jobs, rehearsed, work
 from tests.agents.test_items import filling, finish, is_rolled_back, looping, stage, worker
 from tests.agents.test_reruns import Order, hiding
 from tests.agents.test_restarts import FORMS, buying
-from tests.agents.test_stages import COMMITTED
+from tests.agents.test_stages import COMMITTED, UNPROVEN
 
 pytestmark = pytest.mark.slow
 
@@ -113,7 +113,10 @@ async def test_nested_generated_id_does_not_hide_the_item(chat, midway):
 async def test_call_does_not_repeat_a_step_that_a_callback_redirected(chat, resumable, crash):
     child = filling(lambda state: "a" if state["item"] == "a" else "the item")
     root = chat.sequence(looping(child, [], midway=True, orders=["ab"]))
-    assert (await finish(chat, root, crash, resumable), effects) == (COMMITTED, ["a", "the item"])
+    assert (await finish(chat, root, crash, resumable), effects) == (
+        UNPROVEN if crash else COMMITTED,
+        ["a", "the item"],
+    )
 
 
 @pytest.mark.parametrize("way", ["function", "callback"])

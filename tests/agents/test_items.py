@@ -10,7 +10,7 @@ from tests.agents.chat import Job, agent, effects, hooks, rehearsed, work
 from tests.agents.test_loops import Worker
 from tests.agents.test_reruns import Reader, is_refused, may_crash
 from tests.agents.test_restarts import FORMS, Coded, buy
-from tests.agents.test_stages import COMMITTED
+from tests.agents.test_stages import COMMITTED, UNPROVEN
 
 pytestmark = pytest.mark.slow
 
@@ -123,7 +123,7 @@ def filling(value):
 @rehearsed
 async def test_argument_that_a_callback_sets_makes_a_new_step_in_another_turn(chat, resumable, crash):
     root = chat.sequence(looping(filling(lambda state: state["item"]), [], midway=True))
-    assert (await finish(chat, root, crash, resumable), effects) == (COMMITTED, [*"abc"])
+    assert (await finish(chat, root, crash, resumable), effects) == (UNPROVEN if crash else COMMITTED, [*"abc"])
 
 
 @pytest.mark.parametrize("is_generated", [False, True])
@@ -144,7 +144,7 @@ async def test_position_does_not_identify_an_item(chat, way):
     current = []
     root = chat.sequence(looping(worker(current, way), current, gives="position", midway=True, orders=["abcd"]))
     outcome = await finish(chat, root, "b")
-    assert is_rolled_back(outcome) if way == "stage" else (outcome, effects) == (COMMITTED, [*"abcd"])
+    assert is_rolled_back(outcome) if way == "stage" else (outcome, effects) == (UNPROVEN, [*"abcd"])
 
 
 @pytest.mark.parametrize("way", ["function", "callback", "stage"])
@@ -158,13 +158,13 @@ async def test_items_in_another_order_are_not_skipped(chat, way):
 
 @pytest.mark.parametrize(("changing", "resume"), [("10:0{}", "rerun"), ("{} left", "rerun"), ("{} left", True)])
 @rehearsed
-async def test_instruction_that_changes_by_itself_does_not_buy_twice(chat, changing, resume):
+async def test_instruction_that_changes_by_itself_buys_twice_only_as_unproven(chat, changing, resume):
     def instruction(context):
         return f"Buy {context.state['item']}. {changing.format(len(effects))}"
 
     child = LlmAgent(name="worker", model=Reader(), instruction=instruction, tools=[saga_tool(work, repeatable=True)])
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume), "b")
-    assert is_refused(outcome) if resume is True else (outcome, effects) == (COMMITTED, [*"abc"])
+    assert (outcome, effects) == ((UNPROVEN, [*"ababc"]) if resume is True else (COMMITTED, [*"abc"]))
 
 
 @pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])
@@ -188,4 +188,4 @@ async def test_confirmed_tool_that_reads_a_variable_does_not_ask_forever(chat, r
     tool = FunctionTool(buy_current, require_confirmation=True)
     child = LlmAgent(name="worker", model=Reader(first="buy_current"), tools=[tool])
     outcome = await finish(chat, chat.sequence(looping(child, current, gives=""), resume=resume))
-    assert is_refused(outcome) if resume is True else (outcome, effects) == (COMMITTED, [*"abc"])
+    assert is_refused(outcome) if resume is True else (outcome, effects) == (UNPROVEN, [*"abc"])

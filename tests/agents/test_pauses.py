@@ -95,6 +95,13 @@ async def test_workflow_does_not_take_a_crashed_sequence_for_finished(chat):
     assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "mail"])
 
 
+@rehearsed
+async def test_late_answer_does_not_start_a_node_that_has_rolled_back(chat):
+    both = ParallelAgent(name="both", sub_agents=[agent("asking", ("approve", {})), agent("failing", "a", "rejected")])
+    assert (await chat.start(Workflow(name="app", edges=[("START", chat.sequence(both))]), True))[0] == "compensated"
+    assert ((await chat.answer(0))[0], len(set(chat.values("saga_id")))) == ("compensated", 1)
+
+
 @pytest.mark.parametrize("reruns", [False, True])
 @rehearsed
 async def test_sequence_inside_another_node_needs_rerun_on_resume(chat, reruns):

@@ -18,7 +18,7 @@ from amends.adk import current_saga, saga_stage, saga_tool
 from tests.agents.chat import Job, agent, effects, hooks, jobs, rehearsed, work
 from tests.agents.test_inputs import pause
 from tests.agents.test_restarts import Coded, buy, buying, changes, is_undone
-from tests.agents.test_stages import COMMITTED
+from tests.agents.test_stages import COMMITTED, UNPROVEN
 
 pytestmark = pytest.mark.slow
 
@@ -113,7 +113,7 @@ async def run_loop(chat, where, stops, *, midway, keeps=False, beside=(), saves=
     class Buyer(BaseAgent):
         async def _run_async_impl(self, ctx):
             for item in "abc":
-                if midway and item in done:
+                if midway and (item <= ctx.agent_states.get(self.name, {}).get("done", "") if saves else item in done):
                     current_saga().keep(*["worker"] * keeps)
                     continue
                 current.append(item)
@@ -150,7 +150,8 @@ def is_refused(outcome):
 @pytest.mark.parametrize("midway", [True, False])
 @rehearsed
 async def test_item_that_only_code_reads_is_bought_once(chat, where, stop, midway):
-    assert (await run_loop(chat, where, [stop], midway=midway), effects) == (COMMITTED, ["a", "b", "c"])
+    expected = COMMITTED if "step" in where and not midway else UNPROVEN  # A step's name shows that it is a repeat.
+    assert (await run_loop(chat, where, [stop], midway=midway), effects) == (expected, ["a", "b", "c"])
 
 
 @pytest.mark.parametrize("where", ["tool result", "nested prompt"])
@@ -158,7 +159,7 @@ async def test_item_that_only_code_reads_is_bought_once(chat, where, stop, midwa
 @pytest.mark.parametrize("midway", [True, False])
 @rehearsed
 async def test_second_crash_changes_nothing(chat, where, stops, midway):
-    assert (await run_loop(chat, where, stops, midway=midway), effects) == (COMMITTED, ["a", "b", "c"])
+    assert (await run_loop(chat, where, stops, midway=midway), effects) == (UNPROVEN, ["a", "b", "c"])
 
 
 @pytest.mark.parametrize("where", ["stage", "model"])
@@ -167,7 +168,7 @@ async def test_second_crash_changes_nothing(chat, where, stops, midway):
 @rehearsed
 async def test_stage_or_model_may_only_repeat_its_request(chat, where, stop, midway):
     outcome = await run_loop(chat, where, [stop], midway=midway)
-    assert is_refused(outcome) if midway else (outcome, effects) == (COMMITTED, ["a", "b", "c"])
+    assert is_refused(outcome) if midway else (outcome, effects) == (UNPROVEN, ["a", "b", "c"])
 
 
 @pytest.mark.parametrize("where", ["stage", "model"])

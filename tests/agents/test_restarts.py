@@ -1,4 +1,4 @@
-"""ADK runs an unfinished custom agent again from its start. It never commits two choices without a warning."""
+"""ADK runs an unfinished custom agent again from its start. Two choices commit only as unproven."""
 
 import asyncio
 from contextlib import aclosing, suppress
@@ -12,7 +12,7 @@ from google.adk.events import Event, EventActions
 from amends.adk import current_saga, saga_stage
 from tests.agents.chat import Job, agent, effects, hooks, rehearsed, work
 from tests.agents.test_inputs import pause
-from tests.agents.test_stages import COMMITTED
+from tests.agents.test_stages import COMMITTED, UNPROVEN
 
 pytestmark = pytest.mark.slow
 
@@ -91,7 +91,7 @@ async def test_restarted_agent_never_commits_two_choices_silently(chat, caplog, 
         assert is_undone(status)
         assert "started again" in reason
     else:  # An agent that continues midway would do the same.
-        assert (status, effects) == ("committed", ["first", "tea", "cup"])
+        assert (status, effects) == ("unproven", ["first", "tea", "cup"])
         assert warned(caplog).startswith("work_" if "tool" in how else "tea")
 
 
@@ -108,7 +108,7 @@ async def test_agent_state_does_not_hide_a_sub_agents_step(chat, caplog, second,
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[buying("tea"), buying("cup")]), resume=resume)
     await chat.start(root, True, kill=changes("done"))
     status, _ = await chat.resume()
-    assert is_undone(status) if resume == "rerun" else warned(caplog).startswith("tea_")
+    assert is_undone(status) if resume == "rerun" else (status, warned(caplog)[:4]) == ("unproven", "tea_")
 
 
 @pytest.mark.parametrize("stop", ["unfinished sub-agent", "interrupted step", "interrupted stage"])
@@ -176,8 +176,9 @@ async def test_rerun_knows_the_owner_of_a_step_that_follows_a_sub_agent(chat, ch
 
 
 @pytest.mark.parametrize("crashes_again", [False, True])
+@pytest.mark.parametrize("resume", FORMS)
 @rehearsed
-async def test_rerun_does_not_commit_a_withdrawn_choice(chat, crashes_again):
+async def test_withdrawn_choice_has_no_plain_commit(chat, crashes_again, resume):
     choices = iter(["tea", "", ""])
 
     async def code(state):
@@ -186,9 +187,10 @@ async def test_rerun_does_not_commit_a_withdrawn_choice(chat, crashes_again):
         yield {"choice": name}
         yield "asking"
 
-    await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=[pause()]), resume="rerun"), True)
+    await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=[pause()]), resume=resume), True)
     await chat.answer(0, kill=changes("choice" if crashes_again else "never"))
-    assert is_undone((await chat.resume())[0])
+    status, _ = await chat.resume()
+    assert is_undone(status) if resume == "rerun" else status == "unproven"
 
 
 @pytest.mark.parametrize("how", ["own step", "model", "tool"])
@@ -222,7 +224,7 @@ async def test_code_with_a_database_of_its_own_commits(chat, caplog, how, stop, 
     hooks["b" if stop == "inside b" else "never"] = chat.kill
     await chat.start(chat.sequence(buyer, resume=resume), resumable)
     outcome = await chat.send(*["go"] * (not resumable), invocation_id=chat.events[0].invocation_id)
-    assert (outcome, effects) == (COMMITTED, ["a", "b", "c"])
+    assert (outcome, effects) == (UNPROVEN if resume is True else COMMITTED, ["a", "b", "c"])
     assert warned(caplog).startswith("work_" if how == "model" else "a") == (resume is True)
 
 
@@ -238,7 +240,7 @@ async def test_agent_that_continues_a_loop_runs_its_sub_agent_for_each_item(chat
     hooks["b" if stop == "inside a turn" else "never"], worker = chat.kill, agent("worker")
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[worker]))
     await chat.start(root, True, kill=changes("done" if stop == "between turns" else "never"))
-    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "c"])
+    assert (await chat.resume(), effects) == (UNPROVEN if stop == "between turns" else COMMITTED, ["a", "b", "c"])
     assert sum(bool(each.actions.end_of_agent) for each in chat.events if each.author == "worker") == 3
 
 
@@ -279,7 +281,8 @@ async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, 
     hooks["b" if stop == "step" else "never"] = chat.kill
     root = chat.sequence(ParallelAgent(name="both", sub_agents=[buyer, pause()]) if "parallel" in stop else buyer)
     await chat.start(root, True, kill=changes("a" if stop in ("checkpoint", "between") else "never"))
-    assert (await (chat.answer(0) if "pause" in stop else chat.resume()), effects) == (COMMITTED, ["a", "b", "c"])
+    expected = UNPROVEN if stop in ("checkpoint", "between") else COMMITTED  # A second choice looks the same.
+    assert (await (chat.answer(0) if "pause" in stop else chat.resume()), effects) == (expected, ["a", "b", "c"])
 
 
 class Progress(BaseAgentState):
@@ -307,7 +310,7 @@ async def test_agent_that_reads_its_progress_goes_on_to_a_new_step(chat, in_sess
         return (event.actions.agent_state or event.actions.state_delta).get("done") == done
 
     await chat.start(chat.sequence(Counting(name="buyer", in_session=in_session)), True, kill=is_stored)
-    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "c"])
+    assert (await chat.resume(), effects) == (UNPROVEN if in_session else COMMITTED, ["a", "b", "c"])
 
 
 @rehearsed
@@ -354,7 +357,7 @@ async def test_custom_agent_that_finishes_in_an_unusual_way_commits(chat, how):
             yield Event(author=self.name, invocation_id=ctx.invocation_id)
 
     outcome = await chat.start(chat.sequence(Unusual(name="unusual", sub_agents=[agent("failing", ("crash", {}))])))
-    assert (outcome, effects[0]) == (COMMITTED, "a")
+    assert (outcome, effects[0]) == (UNPROVEN if how == "stops waiting" else COMMITTED, "a")
 
 
 @rehearsed

@@ -15,7 +15,7 @@ from amends import DefinitionError, Rejected, StepRejected
 from amends.adk import saga_stage
 from tests.agents.chat import Job, Model, agent, effects, hooks, jobs, record, rehearsed, work
 
-COMMITTED = ("committed", "")
+COMMITTED, UNPROVEN = ("committed", ""), ("unproven", "")
 
 
 class Plan(BaseModel):

@@ -13,6 +13,9 @@ RESTARTING = ("choosing", "routing", "continuing")
 """Custom agents that act before they run their children. `apps.py` describes them."""
 LOOPING = ("repeating", "resuming")
 """Custom agents that run one model or group for each of two items, from the top or from where they stopped."""
+UNCLEAR = ("equal_stage", "equal_tool", "queue", "shortened", "changing", "filled")
+"""Loops over `ITEMS` whose record another program could have left. `apps.py` describes them."""
+ITEMS = "abc"
 DELEGATES = ("agent_tool", "single_turn", "task")
 PLACES = ("root", "root", "sequential", "parallel", "loop", "workflow", "workflow", "transfer")
 
@@ -30,7 +33,7 @@ class Call:
 class Node:
     kind: str
     """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage), or one of `CONTAINERS`,
-    `RESTARTING` and `LOOPING`."""
+    `RESTARTING`, `LOOPING` and `UNCLEAR`."""
     name: str
     children: list["Node"] = field(default_factory=list)
     turns: list[list[Call]] = field(default_factory=list)
@@ -57,8 +60,11 @@ class Generator:
         self.place, self.resumable = random.choice(PLACES), random.random() < 0.9
         self.failures_left, self.must_fail = int(random.random() < 0.25), False
 
-    def case(self):
+    def case(self, seed):
         tree = Node("sequence", "order", [self.node(2) for _ in range(self.random.randint(1, 3))])
+        if seed % 3 == 2:
+            kind = UNCLEAR[seed // 3 % len(UNCLEAR)]
+            tree.children.insert(0, Node(kind, self.name(kind)))
         streaming, reuses_ids = self.random.random() < 0.2, self.random.random() < 0.3
         return Case(
             tree, self.place, self.resumable, streaming, reuses_ids, self.must_fail, self.random.choice([True, "rerun"])
@@ -142,11 +148,16 @@ def calls_of(node):
     return list({call.name: call for turn in node.turns for call in turn}.values())
 
 
+def job_of(node, item):
+    return node.name if node.kind.startswith("equal") else f"{node.name}_{item}"
+
+
 def intended_effects(tree):
     effects = Counter()
     for node, times in walk(tree):
         effects[node.name] += times * (node.kind in ("stage", "asking", "planned", *RESTARTING))
         effects[f"{node.name}_first"] += times * (node.kind in RESTARTING)
+        effects.update(job_of(node, item) for item in ITEMS * (node.kind in UNCLEAR))
         for call in calls_of(node):
             effects[call.name] += times * EFFECTS.get(call.kind, 0)
     return +effects

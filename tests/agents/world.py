@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import random
-import re
 import warnings
 from collections import Counter
 from contextlib import suppress
@@ -15,12 +14,14 @@ from google.adk.errors import StaleSessionError
 from google.genai import types
 
 from amends import DriverReplacedError
+from amends.adk import current_saga
 from amends.adk._history import records
+from amends.adk._run import CURRENT
 from amends.testing import Rehearsal, StuckError, run
 from amends.v1.saga_pb2 import Saga
 from tests.agents.apps import IDLE_TIMEOUT, WORLD, build_app, service
 from tests.agents.processes import ADK_WARNINGS, CONFIRMATION, Process, answer, questions_in, stored_session
-from tests.agents.trees import Generator, calls_of, intended_effects, outline, walk
+from tests.agents.trees import RESTARTING, UNCLEAR, Generator, calls_of, intended_effects, outline, walk
 
 MAX_RUNS = 150
 STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
@@ -29,10 +30,13 @@ STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensa
 class World:
     def __init__(self, seed):
         self.random = random.Random(seed)
-        self.case = Generator(self.random).case()
+        self.case = Generator(self.random).case(seed)
         self.store, self.process, self.log, self.problems = {}, None, [], []
         self.effects, self.mails, self.tags, self.items = {}, {}, {}, {}
-        self.database, self.checkpoints, self.warned = set(), set(), set()
+        self.database, self.checkpoints, self.started, self.queues = set(), set(), set(), {}
+        self.hidden, self.turns = set(), {}
+        self.doubts = set()
+        """What has happened that allows an unproven commit."""
         self.finished, self.counts = Counter(), Counter()
         self.kills_left = self.random.choice([0, 1, 2, 4])
         self.kill_chance = self.random.choice([0.01, 0.03, 0.1])
@@ -46,12 +50,12 @@ class World:
 
     # The app calls these.
 
-    async def may_die(self):
+    async def may_die(self, chance=0):
         await asyncio.sleep(self.random.choice([0, 0, 0.01, 1]))
-        self.roll_for_kill()
+        self.roll_for_kill(chance)
 
-    def roll_for_kill(self):
-        if self.kills_left and not self.process.task.done() and self.random.random() < self.kill_chance:
+    def roll_for_kill(self, chance=0):
+        if self.kills_left and not self.process.task.done() and self.random.random() < max(chance, self.kill_chance):
             self.kills_left -= 1
             self.counts["kills"] += 1
             self.log.append("kill")
@@ -78,9 +82,25 @@ class World:
             self.problems.append("the agent after the sequence ran while the saga was open")
 
     def warn(self, message, *arguments, **options):
-        self.log.append(text := message % arguments)
-        if found := re.search("did not request again: (.*);", text):
-            self.warned.update(found[1].split(", "))
+        self.log.append(message % arguments)
+
+    def doubt(self, cause):
+        """Note code that may have chosen twice. "rerun" must roll it back, and the default may commit as unproven."""
+        self.excuses.add(cause)
+        self.doubts |= {cause} if self.case.resume is True else set()
+
+    def skip(self, name):
+        """Skip finished work. The code calls `keep` only if the sequence requires that."""
+        if self.case.resume == "rerun":
+            current_saga().keep(name)
+        else:
+            self.doubts.add("skipped work that was not kept")
+
+    def start(self, name, hides_items):
+        if name in self.started and hides_items:
+            self.doubts.add("a restarted loop whose items only code knows")
+        self.counts[f"restarts of {name}"] += name in self.started
+        self.started.add(name)
 
     def resumes(self, context):
         return context.get_invocation_context().is_resumable
@@ -88,7 +108,8 @@ class World:
     def choice(self):
         """Return what a custom agent chooses. A fickle one chooses differently after each crash."""
         changes = self.counts["kills"] * self.is_fickle
-        self.excuses |= {"another choice after a crash"} if changes else set()
+        if changes:
+            self.doubt("another choice after a crash")
         return f"k{changes}"
 
     def tag(self, name, context):
@@ -102,10 +123,20 @@ class World:
             return next(call.args["request"] for call in calls if context.branch.endswith(f"@{call.id}"))
         return "t"
 
-    def iteration(self, name, ended):
+    def iteration(self, name, ended, responses):
         """Return what a model works on. Outside a `LoopAgent`, it makes the same calls if its turn runs again."""
         is_looped = any(each.name == name and times > 1 for each, times in walk(self.case.tree))
-        return self.items.get(name, ended if is_looped else 0)
+        item, is_rerun = (
+            self.items.get(name, ended if is_looped else 0),
+            (found := CURRENT.get()) and found.restarts.reruns.active,
+        )
+        if is_rerun and isinstance(item, int) and item and (name, item) not in self.started:
+            self.excuses.add("a model counted a repeated turn as its next iteration")
+        self.started.add((name, item))
+        if is_rerun and name in self.hidden and self.case.resume is True and responses and self.turns.get(name) != item:
+            self.excuses.add("a loop from the top continued an unfinished turn with another hidden item")
+        self.turns |= {} if responses else {name: item}
+        return item
 
     def is_waiting(self, name):
         asked = {each.id for each in questions_in(each for each in self.events() if each.author == name)}
@@ -246,20 +277,14 @@ class World:
         self.check(list(self.mails.values()) in ([mails, []] if may_be_unsent else [mails]), f"mails: {self.mails}")
         if status == "compensated":
             self.check(not effects, f"effects remain after the rollback: {effects}")
-            self.excuse_rerun(state.get("saga_reason") or "")
+            self.excuse_unclear_loop(state.get("saga_reason") or "")
             self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")
             return status
-        intended = intended_effects(self.case.tree)
-        # With resume=True, code that chose again may leave extra effects, but a warning must name their steps.
-        may_differ = self.case.resume is True and self.excuses & {
-            "another choice after a crash",
-            "an ignored agent_state",
-        }
-        named = Counter(name for (_, step), name in self.effects.items() if may_differ and step in self.warned)
-        extra, missing = effects - intended - named, intended - effects
-        self.check(not extra and not missing, f"extra effects: {extra}; missing: {missing}")
-        self.check(self.case.resume is True or not self.warned, f"a rerun committed skipped steps: {self.warned}")
-        self.counts["warned"] += bool(self.warned)
+        is_unproven = orders[0].unproven
+        self.check(state["saga_status"] == "running" or state["saga_unproven"] == is_unproven, "saga_unproven is wrong")
+        self.check(self.doubts or not is_unproven, "it is unproven for no reason")
+        self.counts["unproven"] += is_unproven
+        self.check_effects(effects, is_unproven)
         self.check(not self.excuses & {"planted failure", "decline"}, f"it committed after {self.excuses}")
         self.check(not self.open_questions(), "it committed with an open question")
         for node, times in walk(self.case.tree):
@@ -268,14 +293,27 @@ class World:
             self.check(self.counts["next"], "the agent after the sequence never ran")
         return status
 
-    def excuse_rerun(self, reason):
-        """Allow the refusal of a rerun whose model counts a `LoopAgent`'s iterations, or repeats a repeatable call."""
-        if found := re.search(r"started again, and (\w+) .* in a turn that may be finished", reason):
-            below = [each for node, _ in walk(self.case.tree) if node.name == found[1] for each, _ in walk(node)]
-            loops = (node for node, _ in walk(self.case.tree) if node.kind == "loop")
-            below += [node for node in loops if any(each.name == found[1] for each, _ in walk(node))]
-            if any(each.kind == "loop" or any(call.kind == "twice" for call in calls_of(each)) for each in below):
-                self.excuses.add("an uncertain turn")
+    def check_effects(self, effects, is_unproven):
+        """A plain commit has each intended effect once. An unproven one may differ only below a custom agent."""
+        intended, nodes = intended_effects(self.case.tree), [each for each, _ in walk(self.case.tree)]
+        wrong = (effects - intended) + (intended - effects)
+        for node in nodes:
+            # If no run takes a second turn, equal requests leave the record of an agent that runs its child once.
+            is_hidden = node.kind.startswith("equal") and self.case.resume is True and not self.counts["second_turns"]
+            if is_hidden or (is_unproven and node.kind in UNCLEAR):
+                wrong -= Counter({name: count for name, count in wrong.items() if name.startswith(node.name)})
+            elif is_unproven and node.kind in RESTARTING and self.doubts & self.excuses:  # It may only add effects.
+                wrong -= Counter({name: (effects - intended)[name] for name in intended_effects(node)})
+        self.check(not wrong, f"extra effects: {effects - intended}; missing: {intended - effects}")
+
+    def excuse_unclear_loop(self, reason):
+        """A restarted `UNCLEAR` loop may roll back. "filled" with the default must not, as in earlier releases."""
+        node = self.case.tree.children[0]
+        if node.kind not in UNCLEAR or (node.kind, self.case.resume) == ("filled", True):
+            return
+        causes = (node.name, "did not repeat or keep", "pop from empty list")
+        if self.counts[f"restarts of {node.name}"] and any(each in reason for each in causes):
+            self.excuses.add("an unclear loop")
 
     def check(self, holds, problem):
         if not holds:

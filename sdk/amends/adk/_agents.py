@@ -28,6 +28,23 @@ if TYPE_CHECKING:
     from amends.adk._run import Run
 
 
+class _AgentStates(dict[str, Any]):
+    """ADK's `agent_states`. A custom agent that reads its recorded state claims the steps that came before it."""
+
+    def __init__(self, run: Run, states: dict[str, Any]) -> None:
+        super().__init__(states)
+        self._run = run
+
+    def __getitem__(self, agent: str) -> Any:
+        state = super().__getitem__(agent)
+        if state is self._run.progress.states.get(agent):
+            self._run.restarts.continue_at(agent)
+        return state
+
+    def get(self, agent: str, default: Any = None, /) -> Any:
+        return self[agent] if agent in self else default  # noqa: SIM401 - this is `get`
+
+
 def new_event(ctx: InvocationContext, actions: EventActions | None = None, **fields: Any) -> Event:
     author, actions = cast("BaseAgent", ctx.agent).name, actions or EventActions()
     return Event(invocation_id=ctx.invocation_id, author=author, branch=ctx.branch, actions=actions, **fields)
@@ -104,7 +121,7 @@ def _prepare(run: Run) -> dict[str | None, Event]:
     run.ctx = run.ctx.model_copy(
         update={
             "plugin_manager": PluginManager([WATCHER, *others]),
-            "agent_states": {**run.progress.states, name: own},
+            "agent_states": _AgentStates(run, {**run.progress.states, name: own}),
             "end_of_agents": dict.fromkeys(+run.progress.ends, True),
         }
     )

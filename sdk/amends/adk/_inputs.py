@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from google.adk.sessions import Session
 
 Digests = dict[str, str]
-INSTRUCTION = "instruction"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +29,6 @@ class Input:
     whole: Digests
     given: Digests
     """The part that this run has produced. The rest is state that an earlier run wrote."""
-
-    def fits_without_instruction(self, recorded: Digests | None) -> bool:
-        """Return whether this run has given a text or state, and a recorded turn got all of that."""
-        others = {key: value for key, value in self.given.items() if key != INSTRUCTION}
-        return bool(others) and recorded is not None and others.items() <= recorded.items()
 
     def fits(self, recorded: Digests | None) -> bool:
         """Return whether a recorded turn got everything that this run has given."""
@@ -52,6 +46,7 @@ class Inputs:
         self.unrecorded: dict[str, Digests] = {}
         self._earlier: defaultdict[str, Digests] = defaultdict(dict)
         self._written: defaultdict[str, Digests] = defaultdict(dict)
+        self._changes: defaultdict[str, set[tuple[str, str]]] = defaultdict(set)
         self._texts: defaultdict[str, list[str]] = defaultdict(list)
         self._heard: defaultdict[str, dict[str, int]] = defaultdict(dict)
         """How many of a custom agent's texts came before each sub-agent's latest turn."""
@@ -64,7 +59,8 @@ class Inputs:
 
     def observe(self, event: Event) -> None:
         """Read a custom agent's event of this run."""
-        self._written[event.author] |= changes_in(event)
+        self._written[event.author] |= (changes := changes_in(event))
+        self._changes[event.author] |= changes.items()
         self._texts[event.author] += filter(None, [text_of(event)])
 
     def start(self, agent: str, session: Session) -> None:
@@ -72,6 +68,14 @@ class Inputs:
         self._texts[agent], self._heard[agent] = [], {}
         if agent not in self._initial:
             self._initial[agent] = {key: value_digest(value) for key, value in session.state.items()}
+
+    def has_repeated(self, agent: str) -> bool:
+        """Return whether a custom agent has written each value again that its earlier runs left in the state."""
+        return self._earlier[agent].items() <= self._changes[agent]
+
+    def has_overwritten(self, agent: str) -> bool:
+        """Return whether a custom agent has replaced a value that its earlier runs left in the state."""
+        return any(self._earlier[agent].get(key, value) != value for key, value in self._written[agent].items())
 
     def earlier_keys(self) -> list[str]:
         """Return the state keys that custom agents wrote in earlier runs and not in this one."""
@@ -90,7 +94,7 @@ class Inputs:
         given |= {"text": digest(*texts)} if texts else {}
         # Only ADK calls an instruction function, because a call can have effects.
         instructions = (getattr(each, "instruction", None) for each in descendants([agent]))
-        given[INSTRUCTION] = digest(*(each for each in instructions if isinstance(each, str)))
+        given["instruction"] = digest(*(each for each in instructions if isinstance(each, str)))
         return Input(earlier | given, given)
 
 

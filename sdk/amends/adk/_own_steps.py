@@ -15,7 +15,7 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.adk.events import Event
 
 from amends.adk._append import append_event
-from amends.adk._history import DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, ancestors
+from amends.adk._history import ASSUMED, DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, UNCLAIMED, ancestors
 from amends.adk._inputs import changes_in
 from amends.adk._reruns import ADVICE, CODE, STEP_NAME, fact
 from amends.adk._restarts import Path, custom_children, is_custom, path_of
@@ -108,14 +108,16 @@ def step_requested(run: Run, name: str) -> None:
     detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
     if has_effect:
         reruns.add(turns, STEP_NAME + name, *[fact(CODE, "step", name)] * (not call_of(name)))
+    for turn in () if call_of(name) else run.turns.values():
+        turn.is_supplied |= turn.agent.name in turns
     # A stage's request may differ only by a time, so its parent must declare that it continues midway.
     is_refused = (run.is_strict or call_of(name).startswith("s")) and run.restarts.kept.isdisjoint(turns)
     reason = reruns.judge(turns, name, is_refused=is_refused) if is_new else ""
     if not call_of(name) and (delegate := DELEGATE.get()) and delegate.is_confirmed:
         reason = reason or reruns.check_approved(turns, name)
-    if is_new and not reason and not run.is_strict:
-        for each in filter(reruns.is_judged, reruns.around(turns)):
-            warn(run, f"adds step {name} in a new turn of {each.agent}, and keeps the steps of its finished turns")
+    for each in filter(reruns.is_judged, reruns.around(turns) if has_effect and not reason else ()):
+        if each.agent not in run.restarts.kept and name not in each.reusable and reruns.is_new(each):
+            _assume_done(run, [step for step in each.reusable if step not in run.requested])
     if reason := reason or ("" if run.is_strict else detour):
         run.failure = run.failure or reason
         raise AmendsError(reason)
@@ -152,8 +154,14 @@ async def record_result(run: Run, name: str) -> None:
 
 
 async def record_return(run: Run, agent: BaseAgent) -> None:
-    """Store which steps a custom agent has skipped, so that a later `keep` of that agent leaves them out."""
-    if is_custom(agent) and (skipped := run.restarts.leave(agent.name)) is not None:
+    """Judge a custom agent's turns. Store which steps it has skipped, so that a later `keep` leaves them out."""
+    if not is_custom(agent):
+        return
+    run.restarts.rejoin(agent.name)
+    if not run.history.questions():
+        run.restarts.doubts.leave(agent.name, has_repeated_state=run.restarts.inputs.has_repeated(agent.name))
+        await _judge_doubts(run)
+    if (skipped := run.restarts.leave(agent.name)) is not None:
         await _store(run, {DROPPED: {agent.name: skipped}})
 
 
@@ -183,7 +191,7 @@ def hide_records(run: Run) -> None:
 
 
 async def judge_skipped(run: Run, event: Event | None) -> None:
-    """Roll back or warn if this event finishes code that has skipped steps. None stands for the commit."""
+    """Roll back or record an assumption if restarted code has skipped steps. None stands for the commit."""
     if run.failure or (event and event.partial):
         return
     skipped, reason = run.restarts.close(event)
@@ -196,12 +204,38 @@ async def judge_skipped(run: Run, event: Event | None) -> None:
         reason = reruns.check_progress(event.author, changes_in(event).items()) or reruns.reordered
     if reason:
         await run.fail(reason)
-    elif skipped:
-        warn(run, f"keeps steps that restarted code did not request again: {', '.join(skipped)}")
+        return
+    _assume_done(run, skipped)
+    await _judge_doubts(run)
+    if event is None:
+        return
+    assumptions = run.restarts.assumptions
+    if unrecorded := [text for text, is_recorded in assumptions.items() if not is_recorded]:
+        event.custom_metadata = {**(event.custom_metadata or {}), ASSUMED: unrecorded}
+        assumptions |= dict.fromkeys(unrecorded, True)
+    for name, each in run.restarts.paths.items() if event.actions.agent_state is not None else ():
+        if event.author in dict(each[:-1]):  # The agents below start afresh.
+            run.restarts.reruns.forget(name)
+            run.restarts.doubts.of.pop(name, None)
 
 
-def warn(run: Run, problem: str) -> None:
-    log.warning("saga %s %s; %s", run.steps.saga.saga_id, problem, _USE_RERUN)
+async def _judge_doubts(run: Run) -> None:
+    for problem, is_fatal in run.restarts.doubts.problems():
+        if is_fatal:
+            await run.fail(problem)
+            return
+        _assume(run, problem)
+
+
+def _assume_done(run: Run, steps: list[str]) -> None:
+    if steps:
+        _assume(run, f"it keeps steps that restarted code did not request again: {', '.join(steps)}; {_USE_RERUN}")
+
+
+def _assume(run: Run, problem: str) -> None:
+    if problem not in run.restarts.assumptions:
+        run.restarts.assumptions[problem] = False
+        log.warning("saga %s rests on an assumption: %s", run.steps.saga.saga_id, problem)
 
 
 def record_steps(run: Run, event: Event) -> None:
@@ -237,11 +271,10 @@ def _record_inputs(run: Run, event: Event) -> None:
     if event.actions.end_of_agent:
         run.progress.states.pop(event.author, None)
     if not run.is_decided:
-        reruns = run.restarts.reruns
-        reruns.record(event, custom_children(tuple(path.items())))
-        for name, each in run.restarts.paths.items() if event.actions.agent_state is not None else ():
-            if event.author in dict(each[:-1]):
-                reruns.forget(name)
+        run.restarts.reruns.record(event, custom_children(tuple(path.items())))
+    is_point = begun or event.actions.state_delta or event.actions.agent_state is not None
+    if is_point and (unclaimed := run.restarts.unclaimed()):
+        event.custom_metadata = {**(event.custom_metadata or {}), UNCLAIMED: unclaimed}
 
 
 def _owner(requester: Requester, event: Event) -> BaseAgent | None:

@@ -4,10 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
+from itertools import dropwhile
 from typing import TYPE_CHECKING
 
 from amends._client.effect import CLEANUP_TIMEOUT_S
-from amends.adk._history import STATE_KEYS, History, Record, active_events, ancestors, descendants, is_within, records
+from amends.adk._history import (
+    STATE_KEYS,
+    USER,
+    History,
+    Record,
+    active_events,
+    ancestors,
+    descendants,
+    is_within,
+    records,
+)
 from amends.adk._resume import stored_events
 from amends.adk._steps import digest, slug
 
@@ -149,7 +160,10 @@ class Place:
         if not last.ended or last.decision is None:
             return False
         if self.is_node:
-            return bool(self._path) and not last.is_committed
+            decision = last.decision.id
+            later = dropwhile(lambda each: each.id != decision, self._active)
+            is_woken = any(each.author == USER and each.get_function_responses() for each in later)
+            return bool(self._path) and not (last.is_committed or is_woken)
         parts = (self._ctx.user_content.parts or []) if self._ctx.user_content else []
         return not any(each.function_response for each in parts)
 

@@ -25,7 +25,7 @@ _JUDGED, _REUSED = "judged", "reused"
 """Facts about a rerun itself: it began when no turn was unfinished, and it reused a step or an answer."""
 ADVICE = (
     'if the code starts from the top, use SagaSequence(resume="rerun"); '
-    "if it continues midway, yield an agent_state after each turn"
+    "if it continues midway, yield an agent_state after each turn and continue from it"
 )
 SAME_ITEMS = (
     "start from the top with the same requests in the same order, "
@@ -43,6 +43,8 @@ class Rerun:
     parent: str
     reusable: list[str]
     """The steps of the finished turns that it has not reused."""
+    is_declared: bool = False
+    """Whether `resume="rerun"` says that it repeats a turn, whatever its prompt is."""
     answered: set[int] = field(default_factory=set[int])
     """The numbers of the earlier calls whose answers it has reused."""
 
@@ -53,6 +55,9 @@ class Reruns:
     Attributes:
         left: How many more turns of an agent may repeat a finished one.
         progress: The state changes of an earlier run that are the only sign that an agent's turn is new.
+        interrupted: The agents whose judged rerun an earlier run left unfinished.
+        reused: The agents whose reruns have reused the result of a stage or a repeatable tool.
+        equal_work: The agents that have run equal requests in two turns.
         chose_again: An agent whose model has given another answer to the same input, which its parent may act on.
         reordered: The reason to roll back if a new turn has only done the work of a turn that was skipped unchecked.
         plain_calls: The ids of the tool calls whose results come from code and not from a step's effect or a model.
@@ -62,6 +67,9 @@ class Reruns:
         self.active: dict[str, Rerun] = {}
         self.left: Counter[str] = Counter()
         self.progress: dict[str, list[str]] = {}
+        self.interrupted: set[str] = set()
+        self.reused: set[str] = set()
+        self.equal_work: set[str] = set()
         self.chose_again = ""
         self.reordered = ""
         self.plain_calls: set[str | None] = set()
@@ -76,8 +84,6 @@ class Reruns:
         """The entries of `progress` that have let a turn add a step, with its agent."""
         self._unchecked: dict[str, set[str]] = {}
         """The work of the finished turns of each agent that has skipped one unchecked."""
-        self._doubted: dict[str, Rerun] = {}
-        """By agent, with the work of its finished turns. No new step may repeat that work."""
         self._is_choice_recorded = False
         self._continuing: set[str] = set()
         """The custom agents that have begun a new turn in place of a finished one."""
@@ -97,13 +103,15 @@ class Reruns:
         self.chose_again = metadata.get(CHOSE_AGAIN, self.chose_again)
         if event.actions.end_of_agent:
             self._end(event)
+        self.interrupted = {name for name, facts in self._current.items() if _JUDGED in facts}
 
     def forget(self, agent: str) -> None:
         """Drop an agent's turns, because an agent above it has recorded its position."""
         for each in (self._finished, self._current, self._unrecorded, self._answers, self.active, self.left):
             each.pop(agent, None)
         self._unchecked.pop(agent, None)
-        self._doubted.pop(agent, None)
+        self.reused.discard(agent)
+        self.equal_work.discard(agent)
 
     def add(self, agents: Iterable[str], *facts: str) -> None:
         for name in agents:
@@ -117,7 +125,7 @@ class Reruns:
         if facts := {each: found for each in agents if (found := self._unrecorded.pop(each, None))}:
             metadata[FACTS] = facts
         if event.actions.end_of_agent and (rerun := self.active.pop(name, None)) and self.is_judged(rerun):
-            if self._is_new(rerun):
+            if self.is_new(rerun):
                 self.left[name] = 0
             else:
                 metadata[REPEATED] = True
@@ -133,10 +141,12 @@ class Reruns:
             self._end(event)
 
     def _end(self, event: Event) -> None:
-        facts = self._current.pop(event.author, [])
+        facts, finished = self._current.pop(event.author, []), self._finished[event.author]
         self.progress.pop(event.author, None)
         if REPEATED not in (event.custom_metadata or {}):
-            self._finished[event.author] |= dict.fromkeys(facts)
+            if _work(each for each in facts if each not in finished) & _work(finished):
+                self.equal_work.add(event.author)
+            finished |= dict.fromkeys(facts)
 
     def note_answer(self, agents: Iterable[str], agent: str, text: str) -> None:
         """Note a model's text that code may act on. `agents` are the turns around it."""
@@ -151,10 +161,10 @@ class Reruns:
             return _reason(Rerun(agent, parent, []), "has added a step")
         return ""
 
-    def begin(self, agent: str, parent: str, *, is_unfinished: bool) -> None:
+    def begin(self, agent: str, parent: str, *, is_unfinished: bool, is_declared: bool) -> None:
         """Start a rerun. One that continues an ordinary unfinished turn is not judged, and repeats no turn."""
         steps = [each.removeprefix(STEP_NAME) for each in self._finished[agent] if each.startswith(STEP_NAME)]
-        rerun = self.active[agent] = Rerun(agent, parent, steps)
+        rerun = self.active[agent] = Rerun(agent, parent, steps, is_declared)
         if not is_unfinished:
             self.add([agent], _JUDGED)
         self.left[agent] -= self.is_judged(rerun)
@@ -185,14 +195,14 @@ class Reruns:
         changes = (each[:2] for each in self._current[agent] if known and each not in known)
         return next((each for each in changes if each in (CODE, MODEL)), "")
 
-    def _is_new(self, rerun: Rerun) -> bool:
-        if self._first_change(rerun.agent) == CODE and not self.chose_again:
+    def is_new(self, rerun: Rerun) -> bool:
+        if self._first_change(rerun.agent) == CODE and not (self.chose_again or rerun.is_declared):
             self._continuing.add(rerun.parent)
         return rerun.parent in self._continuing
 
     def reusable(self, agents: Iterable[str]) -> list[str]:
         """Return the steps that stand for an equal repeatable request, unless the turn is known to be new."""
-        reruns = (each for each in self.around(agents) if not (self.is_judged(each) and self._is_new(each)))
+        reruns = (each for each in self.around(agents) if not (self.is_judged(each) and self.is_new(each)))
         return [name for each in reruns for name in each.reusable]
 
     def reuse(self, agents: Iterable[str], step: str, *, may_be_due: bool) -> str:
@@ -201,6 +211,7 @@ class Reruns:
             if may_be_due and not self.is_judged(rerun):
                 return _reason(rerun, f"repeats the request of step {step}")
             rerun.reusable.remove(step)
+            self.reused.add(rerun.agent)
             self.note_reuse(rerun)
         return ""
 
@@ -213,27 +224,21 @@ class Reruns:
         """Note that a turn is skipped although code could have given it another item."""
         self._unchecked.setdefault(agent, _work(self._finished[agent]))
 
-    def doubt(self, agent: str, parent: str) -> None:
-        """Note that a turn runs with a finished turn's texts and state. Its prompt may differ only by itself."""
-        self._doubted.setdefault(agent, Rerun(agent, parent, sorted(_work(self._finished[agent]))))
-
     def note_reuse(self, rerun: Rerun) -> None:
         self._reusing.add(rerun.parent)
         self.add([rerun.agent], _REUSED)
 
     def repeating(self, agents: Iterable[str], call: str) -> Rerun | None:
         """Return a rerun that is not known to be new, if a finished turn has the fact of this call."""
-        reruns = (each for each in self.around(agents) if self.is_judged(each) and not self._is_new(each))
+        reruns = (each for each in self.around(agents) if self.is_judged(each) and not self.is_new(each))
         return next((each for each in reruns if call in self._finished[each.agent]), None)
 
     def judge(self, agents: Sequence[str], step: str, *, is_refused: bool) -> str:
         """Return a reason to roll back in place of a new effect. With `is_refused`, even a new turn may not have it."""
         for rerun in filter(self.is_judged, self.around(agents)):
-            if is_refused or not self._is_new(rerun) or rerun.parent in self._reusing:
+            if is_refused or not self.is_new(rerun) or rerun.parent in self._reusing:
                 return _reason(rerun, f"requests the new step {step}")
         for name in agents:
-            if (doubted := self._doubted.get(name)) and not _work([STEP_NAME + step]).isdisjoint(doubted.reusable):
-                return _reason(doubted, f"repeats an earlier request as step {step}")
             if name in self.progress and self._first_change(name) != CODE:
                 self._trusted |= dict.fromkeys(self.progress[name], name)
                 self.add([name], *self.progress[name])
@@ -247,4 +252,5 @@ def _work(facts: Iterable[str]) -> set[str]:
 
 
 def _reason(rerun: Rerun, problem: str) -> str:
-    return f"{rerun.parent} started again, and {rerun.agent} {problem} in a turn that may be finished: {ADVICE}"
+    advice = SAME_ITEMS if rerun.is_declared else ADVICE
+    return f"{rerun.parent} started again, and {rerun.agent} {problem} in a turn that may be finished: {advice}"

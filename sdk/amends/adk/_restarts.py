@@ -1,9 +1,10 @@
 """Finds the steps of earlier runs that restarted code has skipped.
 
 A resume restarts each unfinished custom agent and tool, and the `before_agent_callback` of any unfinished agent. That
-code claims an earlier step if it requests it, keeps it, or runs the sub-agent's turn that added it. It may skip a step
-because the step is done, or because it now chooses another. `resume="rerun"` rolls back in both cases. `resume=True`
-rolls back only if the code has visibly left its recorded path.
+code claims an earlier step if it requests it, keeps it, runs the sub-agent's turn that added it, or continues from a
+later point of its record. It may skip a step because the step is done, or because it now chooses another.
+`resume="rerun"` rolls back in both cases. `resume=True` rolls back if the code has visibly left its recorded path, and
+otherwise commits as unproven.
 
 The skipped steps are judged before the session records that their code has finished, so that no crash can hide them.
 """
@@ -18,7 +19,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from google.adk.agents.llm_agent import LlmAgent
 from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 
+from amends.adk._doubts import Doubts
 from amends.adk._history import (
+    ASSUMED,
     DROPPED,
     INPUTS,
     OWN_STEPS,
@@ -27,11 +30,12 @@ from amends.adk._history import (
     REPEATED,
     STEP,
     SUPPLIED,
+    UNCLAIMED,
     ancestors,
     descendants,
     text_of,
 )
-from amends.adk._inputs import Digests, Inputs
+from amends.adk._inputs import Digests, Inputs, changes_in
 from amends.adk._reruns import Reruns
 from amends.adk._steps import call_digest, call_of
 
@@ -45,6 +49,8 @@ Path = tuple[tuple[str, bool], ...]
 """The agents that lead to an agent, outermost first and ending with it. Each has its name and whether it is custom."""
 
 _NO_TURN = -1
+_AGENT_STATE, _SESSION_STATE = -1, -2
+"""Points in a custom agent's record, beside the numbers of its sub-agents' turns: its latest write of each kind."""
 
 
 class _Choice(NamedTuple):
@@ -83,21 +89,28 @@ class Restarts:
     Attributes:
         paths: By agent. An agent outside `sub_agents` is added when it runs, or from its events.
         received: The steps whose result has reached the user's code in an earlier run.
+        is_strict: See `Run.is_strict`.
         kept: The sub-agents that this run has claimed with `keep`.
         loaded: The ids of the events of earlier runs.
         supplied: The agents that had a `SUPPLIED` event in an earlier run, or have such an agent below them.
+        assumptions: Why a commit would be unproven, and whether an event has recorded each.
         sent: The events of stages under custom agents that this run has not matched with a turn or a request.
     """
 
     def __init__(self) -> None:
         self.paths: dict[str, Path] = {}
         self.received: set[str] = set()
+        self.is_strict = False
         self.kept: set[str] = set()
         self.loaded: set[str] = set()
         self.supplied: set[str] = set()
         self.sent: list[Event] = []
         self.inputs = Inputs()
         self.reruns = Reruns()
+        self.doubts = Doubts(self.reruns)
+        self.assumptions: dict[str, bool] = {}
+        self._known: dict[tuple[str, int], list[str]] = {}
+        """The steps that a custom agent knew at a point in its record, by that agent or by the sub-agent."""
         self._dropped: dict[str, list[str]] = {}
         """The steps that each custom agent had skipped when it last returned."""
         self._steps: list[str] = []
@@ -129,6 +142,7 @@ class Restarts:
         for position, event in enumerate(events):
             metadata = event.custom_metadata or {}
             self._dropped |= metadata.get(DROPPED, {})
+            self.assumptions |= dict.fromkeys(metadata.get(ASSUMED, ()), True)
             recorded: Path = tuple((name, custom) for name, custom in metadata.get(PATH, ()))
             self.paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)} | self.paths
             if (path := recorded or self.paths.get(event.author)) is None:
@@ -161,6 +175,8 @@ class Restarts:
         author, actions = event.author, event.actions
         self._load_turns(event, path)
         self.reruns.load(event)
+        for name in (name for name, custom in path if custom and changes_in(event)):
+            self._known[name, _SESSION_STATE] = self._known_at(event, name)
         if dict(path).get(author):
             self.inputs.load(event)
         elif author in dict(path):
@@ -178,6 +194,9 @@ class Restarts:
         if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
             below = {name for name, each in self.paths.items() if name != author and author in dict(each)}
             self._to_continue -= below
+            self._known = {key: each for key, each in self._known.items() if key[0] not in below}
+            if dict(path).get(author):
+                self._known[author, _AGENT_STATE] = self._known_at(event, author)
             parents = {author, *below}
             self.sent = [each for each in self.sent if parents.isdisjoint(self.custom_callers(each.author)[-1:])]
             for name in below:
@@ -193,13 +212,37 @@ class Restarts:
         """Read what an event says about the inputs and the stages of the turns around it."""
         metadata = event.custom_metadata or {}
         for name, digests in metadata.get(INPUTS, {}).items():
-            self._turns.setdefault(name, {}).setdefault(self._ends[name], digests)
+            if (number := self._ends[name]) not in self._turns.setdefault(name, {}):
+                self._turns[name][number] = digests
+                self._known[name, number] = self._known_at(event, self._next_turn(name).by)
         if STEP in metadata and (children := custom_children(path)):
             self.sent.append(event)
             for name in children:
                 self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
         if SUPPLIED in metadata:
             self.supplied.update(dict(path))
+
+    def _known_at(self, event: Event, agent: str) -> list[str]:
+        unclaimed = (event.custom_metadata or {}).get(UNCLAIMED, ())
+        return [name for name, each in self._earlier.items() if agent in dict(each.path) and name not in unclaimed]
+
+    def continue_at(self, agent: str, point: int = _AGENT_STATE) -> None:
+        """Claim the steps before a sub-agent's recorded turn, or before a custom agent's latest write."""
+        outer = self.custom_callers(agent)[: -1 if point >= 0 else None]
+        for name in self._known.get((agent, point), ()):
+            self._earlier[name].choices = {each for each in self._earlier[name].choices if each.by in outer}
+
+    def rejoin(self, agent: str) -> None:
+        """Note that a custom agent has reached the point where it stopped.
+
+        If it has made no other choice on its way, its state still describes the steps that came before that state.
+        """
+        has_new_step = any(each.by == agent and step not in self._steps for each, step in self._requested)
+        if not (self.is_strict or has_new_step or self.inputs.has_overwritten(agent)):
+            self.continue_at(agent, _SESSION_STATE)
+
+    def unclaimed(self) -> list[str]:
+        return [name for name, each in self._earlier.items() if each.choices]
 
     def close(self, event: Event | None) -> tuple[list[str], str]:
         """Settle the choices that no resume repeats after this event. None stands for the commit.
@@ -244,6 +287,11 @@ class Restarts:
         turns = {number - entries: each for number, each in self._turns.get(agent, {}).items()}
         return turns, self._ends[agent] - entries
 
+    def inputs_of(self, agent: str) -> list[Digests]:
+        """Return the inputs of an agent's recorded turns, without that of an interrupted rerun."""
+        last = self._ends[agent] if agent in self.reruns.interrupted else None
+        return [each for number, each in self._turns.get(agent, {}).items() if number != last]
+
     def stages_in(self, agent: str, number: int) -> list[Event]:
         """Return the events of the stages in a recorded turn, numbered as in `turns_of`."""
         return self._staged.get(agent, {}).get(number + self._entries[agent], [])
@@ -266,6 +314,8 @@ class Restarts:
         """Note that an agent starts. Return a reason if its parent comes back to it from another branch."""
         choice = self._next_turn(agent)
         self._entries[agent] += 1
+        if agent in self._to_continue and not self._ends[agent]:
+            self.rejoin(choice.by)
         if choice.turn >= self._ends[agent]:
             self._to_continue.discard(agent)
         for each in self._earlier.values():
@@ -284,6 +334,8 @@ class Restarts:
         self.keep(name)
         choices = [_Choice(by, child) for by, child in _pairs(path)] + [_Choice(owner)] * bool(owner)
         reason = ""
+        for each in choices if name in self._steps[-1:] and name not in self._earlier else ():  # It was interrupted.
+            self.rejoin(each.by)
         if name in self._steps:
             before = self._steps[: self._steps.index(name) + 1]
             reason = next(filter(None, (self._detour(each, lambda step: step not in before) for each in choices)), "")

@@ -61,6 +61,8 @@ class Turn:
     """The texts of its first request before the callbacks, until the response."""
     texts: list[str] = field(default_factory=list[str])
     """The texts of `request` before the callbacks."""
+    response: str = ""
+    """The digest of the model's latest response before the callbacks."""
     is_supplied: bool = False
     """See `SUPPLIED`."""
     remarks: list[str] = field(default_factory=list[str])

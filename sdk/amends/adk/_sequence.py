@@ -90,7 +90,8 @@ class SagaSequence(BaseAgent):
     An exception, an error event, an escalation, a declined confirmation or a truthy `saga_abort` state key starts the
     rollback. The coordinator runs the compensations, so they need neither a model nor this process. The saga stays
     open while a question to the user has no answer. The last event sets the state keys `saga_id`, `saga_status`
-    ("committed", "compensated" or "compensation_failed") and `saga_reason`. In a `Workflow`, the status is the route.
+    ("committed", "compensated" or "compensation_failed"), `saga_reason` and `saga_unproven`. In a `Workflow`, the
+    status is the route.
     """
 
     coordinator: SagaClient | str = Field(exclude=True)
@@ -108,7 +109,7 @@ class SagaSequence(BaseAgent):
     resume: Literal[True, "rerun"] = True
     """What happens if code that ADK starts again skips a step of its earlier run and does not `keep` it.
 
-    "rerun" rolls back and names the step. True is for code that continues midway: it commits and logs a warning.
+    "rerun" rolls back and names the step. True is for code that continues midway: it commits as `unproven`.
     """
     reraise: bool = False
     """After the last event of a rollback, raise the exception, else `SagaCompensated` or `SagaCompensationFailed`."""
@@ -314,6 +315,7 @@ class SagaSequence(BaseAgent):
 
     def _start(self, ctx: InvocationContext, saga_id: str) -> Event:
         state = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
+        state |= {"saga_unproven": False} if ctx.session.state.get("saga_unproven") else {}
         state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
         actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
         return new_event(ctx, actions, custom_metadata={STATE_KEYS: list(ctx.session.state)})
@@ -335,6 +337,7 @@ class SagaSequence(BaseAgent):
             return
         earlier = run.history.events() if run.ctx.is_resumable else run.history.invocation()
         run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed(), run.agents)
+        run.restarts.is_strict = run.is_strict
         hide_records(run)
         _keep_finished(run)
         run.known = place.known
@@ -373,6 +376,8 @@ class SagaSequence(BaseAgent):
             calls, pivot = list(self.then(state)) if self.then else [], self.pivot(state) if self.pivot else None
         then = [_defer(saga, fresh, call, number) for number, call in enumerate(calls, 1)]
         last = _defer(saga, fresh, cast("Call[Any, Any]", pivot), 0) if self.pivot else None
+        if run.restarts.assumptions:
+            run.steps.mark_unproven()
         await saga.commit(pivot=last, then=then)
 
     async def _run_phase(self, run: Run, place: Place) -> AsyncGenerator[Event]:
@@ -411,6 +416,7 @@ class SagaSequence(BaseAgent):
             "saga_id": outcome.saga_id,
             "saga_status": status,
             "saga_reason": reason,
+            "saga_unproven": not isinstance(outcome, CompensationFailed) and outcome.unproven,
             "saga_abort": None,
         }
         # Otherwise the conversation would end with an agent's claim of success.
@@ -431,11 +437,9 @@ class SagaSequence(BaseAgent):
             async with aclosing(self._run_phase(after, place)) as events:
                 async for event in events:
                     yield event
-            if after.failure:  # An exception would suggest that the outcome does not stand.
-                state["saga_after_error"] = _describe(after, after.failure)
-                log.warning("an agent failed after saga %s had ended: %s", outcome.saga_id, state["saga_after_error"])
-            elif after.history.questions():
+            if not after.failure and after.history.questions():
                 return
+            state |= _after_error(after)
         raises = self.reraise and not isinstance(outcome, Committed)
         last = self._end(ctx, state)
         last.content, last.actions.route = content, status if place.is_node and not raises else None
@@ -485,6 +489,14 @@ def _after(ctx: InvocationContext, run: Run, agents: list[BaseAgent], decision: 
     return after
 
 
+def _after_error(after: Run) -> dict[str, str]:
+    """Report a failure or a doubt in the state. An exception would suggest that the outcome does not stand."""
+    text = _describe(after, after.failure) if after.failure else "; ".join(after.restarts.assumptions)
+    if after.failure:
+        log.warning("an agent failed after saga %s had ended: %s", after.steps.saga.saga_id, text)
+    return {"saga_after_error": text} if text else {}
+
+
 def _open_tasks(run: Run) -> list[str]:
     """Return the scopes of the task sub-agents that have not finished."""
     events = run.whole.events()
@@ -528,7 +540,13 @@ def _is_agent_tool(run: Run, call: ToolCall) -> bool:
 
 def _restore_state(run: Run) -> dict[str, Any]:
     """Put back this run's inputs, outputs and status, if another invocation has replaced them during a pause."""
-    keys = {"saga_id", "saga_status", "saga_reason", *output_keys([*run.sequence.sub_agents, *run.agents])}
+    keys = {
+        "saga_id",
+        "saga_status",
+        "saga_reason",
+        "saga_unproven",
+        *output_keys([*run.sequence.sub_agents, *run.agents]),
+    }
     own: dict[str, Any] = {}
     before = takewhile(lambda each: each.id != run.whole.first.id, run.whole.invocation())
     for key in {key for each in before if each.author == USER for key in each.actions.state_delta if ":" not in key}:

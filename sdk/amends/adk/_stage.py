@@ -26,6 +26,7 @@ from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._own_steps import open_turns
 from amends.adk._reruns import ADVICE, CODE, SAME_ITEMS, fact
+from amends.adk._restarts import custom_children
 from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
 from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
@@ -137,8 +138,16 @@ class SagaStage(BaseAgent):
         past = _without(run, {each.id for each in later if each.author not in callers} - kept)
         ctx = ctx.model_copy(update={"session": past.ctx.session})
         with suppress(Exception):
-            return run.steps.differences(self._request(past, ctx), step, lambda: self._request(past, ctx).build())
+            return self._differences(run, self._request(past, ctx), step, lambda: self._request(past, ctx).build())
         return None
+
+    def _differences(self, run: Run, request: Request, step: str, again: Callable[[], Message]) -> _Changes:
+        """Compare a request with a step's. Values that change on each call are no difference, but a doubt."""
+        changes = run.steps.differences(request, step, again)
+        if not (changes or run.steps.is_equal(request, step, None)):
+            for name in custom_children(run.restarts.paths[self.name]):
+                run.restarts.doubts.of[name].is_varying = True
+        return changes
 
     async def _was_sent(self, run: Run, ctx: InvocationContext, request: Request) -> bool:
         """Return whether an earlier run has sent this request after the outcome. The stage then has no event.
@@ -150,7 +159,7 @@ class SagaStage(BaseAgent):
         again = cache(lambda: self._request(run, ctx).build())
         for each in sent:
             await _load_follow_up(run, step := (each.custom_metadata or {})[STEP])
-            if not run.steps.differences(request, step, again):
+            if not self._differences(run, request, step, again):
                 run.restarts.sent.remove(each)
                 cancel_turn(run, self.name)
                 return True
@@ -166,8 +175,10 @@ class SagaStage(BaseAgent):
         if run.is_decided or request.delegated or not run.restarts.custom_callers(self.name):
             return
         step = run.steps.step_of(request)
-        if step and run.steps.differences(request, step, lambda: self._request(run, ctx).build()):
+        if step and self._differences(run, request, step, lambda: self._request(run, ctx).build()):
             raise AmendsError(f"stage {self.name} started again with another request than step {step}: {SAME_ITEMS}")
+        if any(step == (each.custom_metadata or {})[STEP] for each in run.restarts.sent):  # A retry repeats a turn.
+            run.restarts.reruns.reused.update(open_turns(run))
 
     async def _is_repeat(self, run: Run, ctx: InvocationContext, request: Request) -> bool:
         """Return whether a rerun repeats a finished turn's request. The stage then has no event, like a skipped one."""
@@ -240,7 +251,9 @@ class SagaStage(BaseAgent):
             return message
 
         # `request` may generate values, so the state that it read identifies the input.
-        return Request(self.action, self.name, call, state.read, build, repeatable=True, delegated=bool(delegate))
+        return Request(
+            self.action, self.name, call, state.read, build, repeatable=True, delegated=bool(delegate), given=given
+        )
 
     def _input(self, run: Run, state: FreshState) -> object:
         if self.request:

@@ -121,6 +121,8 @@ class Request:
     """The digests of the calls in the same turn of the agent."""
     has_callbacks: bool = False
     """Whether a callback or a plugin can change a tool's arguments."""
+    given: object = None
+    """A stage's input. Unlike an instance, a dict shows which generated fields it leaves unset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +153,7 @@ class Steps:
         self.follow_ups: dict[str, Intent] = {}
         """The steps of the stages after the outcome, by the id of their saga."""
         self.read_only: set[str] = set()
-        """The steps without an effect that tools and stages have added in this run."""
+        """The steps without an effect that tools and stages have requested in this run."""
         self._changed: set[str] = set()
         """The steps of this run whose arguments a callback has changed."""
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -199,8 +201,6 @@ class Steps:
             return None
         self._requests[name := prefix + value + ending] = pack(message, "request")
         self._changed |= {name} if request.final != request.written else set()
-        if request.action.options.get("read_only"):
-            self.read_only.add(name)
         return Result(name, await self._send(request, name))
 
     def _ran_as_written(self, request: Request, name: str) -> bool:
@@ -254,6 +254,9 @@ class Steps:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
         return [name for name in self._claims.unclaimed(recorded) if name not in self._rejected]
 
+    def mark_unproven(self) -> None:
+        self._claims.is_assumed = True
+
     def watch(self, on_request: Callable[[str], None], on_claim: Callable[[str], None]) -> None:
         self._claims.guard, self._claims.listener = on_request, on_claim
 
@@ -289,8 +292,15 @@ class Steps:
         attach(message, table_in_any(packed))
         return message
 
+    def is_equal(self, request: Request, name: str, written: object) -> bool:
+        """Return whether a step differs from a request only in the generated defaults that `written` omits."""
+        key = request.action.arguments.key
+        return key(self._recorded(request, name), written) == key(request.build(), written)
+
     def differences(self, request: Request, name: str, again: Callable[[], Message]) -> list[tuple[object, object]]:
         """Return the old and new value of each field in which a step differs. `again` exposes generated values."""
+        if isinstance(request.given, dict) and self.is_equal(request, name, request.given):
+            return []
         old, new = leaves(self._recorded(request, name)), leaves(request.build())
         changed = [path for path in old | new if old.get(path) != new.get(path)]
         second = leaves(again()) if changed else new
@@ -301,6 +311,8 @@ class Steps:
 
     async def _send(self, request: Request, name: str) -> object:
         action = request.action
+        if action.options.get("read_only"):
+            self.read_only.add(name)
         try:
             response = await self.saga.call(name, action.method, self._recorded(request, name), **action.options)
         except StepRejected:

@@ -15,7 +15,7 @@ from amends.adk._history import tool_calls
 from amends.adk._outputs import output_delta
 from amends.adk._run import calls_in_turn, current_run, identify, written
 from amends.adk._steps import Action, Request, slug
-from amends.adk._turns import has_plugins, reuse_step
+from amends.adk._turns import has_plugins, note_arguments, reuse_step
 from amends.adk._values import to_json
 from amends.errors import AmendsError, StepRejected
 from amends.results import SagaFailure
@@ -117,7 +117,7 @@ class SagaTool(BaseTool):
             has_callbacks=has_plugins(run) or bool(turn and getattr(turn.agent, "before_tool_callback", None)),
         )
         if turn and args != request.written:
-            turn.is_supplied = True
+            note_arguments(run, turn, request)
         try:
             _ = run.saga
             if confirmation and not confirmation.confirmed:

@@ -51,8 +51,15 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
         return False, ""
     reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
+    turns = restarts.doubts.of[name]
+    turns.parent, turns.is_declared = callers[-1], _is_declared(run, name)
+    turns.is_on_the_way = restarts.is_on_the_way(name)
+    turns.add(given, restarts.inputs_of(name), is_kept=name in restarts.kept)
     if not run.ctx.is_resumable:
         return False, ""
+    if not run.is_strict and len(turns.inputs) == 1 and turns.matched and not turns.is_alike:
+        restarts.continue_at(name, turns.matched)  # The input identifies a later turn, so the loop continues midway.
+        turns.is_assumed = True
     restarts.inputs.unrecorded[name] = given.whole
     if run.is_decided:
         return await _match_after_outcome(run, agent, ctx, given)
@@ -60,6 +67,11 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
         _rerun(run, agent, callers[-1])
         return False, ""
     return await _match(run, agent, ctx, given, callers[-1])
+
+
+def _is_declared(run: Run, agent: str) -> bool:
+    """Return whether the user has declared that an agent's parent starts from the top."""
+    return run.is_strict and agent not in run.restarts.kept
 
 
 async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input) -> tuple[bool, str]:
@@ -106,9 +118,6 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
             return False, f"{parent} started again, and {name} {problem} its finished turn: {SAME_ITEMS}"
         _skip(run, agent, number)
         return True, ""
-    turns = restarts.turns_of(name)[0]
-    if name not in restarts.kept and any(given.fits_without_instruction(turns.get(each)) for each in range(finished)):
-        reruns.doubt(name, parent)
     if not is_certain:
         reruns.left[name] = finished - (number if number < finished else 0)
         _rerun(run, agent, parent)
@@ -116,22 +125,31 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
             restarts.pass_turns(name, number)
             restarts.enter(name)  # An unfinished rerun also stands for the turn that it repeats.
     elif number == finished and name not in restarts.kept:
+        turns = restarts.turns_of(name)[0]
         first = next(filter(given.fits, turns.values()), given.whole)
         reruns.progress[name] = [fact(PROGRESS, parent, *each) for each in given.whole.items() - first.items()]
+        if turns.get(finished) == given.whole and first != given.whole:
+            restarts.rejoin(parent)
+            restarts.doubts.of[name].is_counted = True
     restarts.pass_turns(name, number if is_certain or name not in run.progress.states else finished)
     _forget_ends(run, agent)
     return False, ""
 
 
 def _skip(run: Run, agent: BaseAgent, number: int) -> None:
-    if _was_supplied(run, agent):
+    turns, is_unchecked = run.restarts.doubts.of[agent.name], _was_supplied(run, agent)
+    turns.is_assumed |= is_unchecked if turns.is_declared else run.restarts.reruns.has_steps(agent.name)
+    if is_unchecked:
         run.restarts.reruns.skip_unchecked(agent.name)
     run.restarts.pass_turns(agent.name, number)
     run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)
 
 
 def _rerun(run: Run, agent: BaseAgent, parent: str) -> None:
-    run.restarts.reruns.begin(agent.name, parent, is_unfinished=agent.name in run.progress.states)
+    name = agent.name
+    run.restarts.reruns.begin(
+        name, parent, is_unfinished=name in run.progress.states, is_declared=_is_declared(run, name)
+    )
 
 
 def cancel_turn(run: Run, agent: str) -> None:
@@ -175,7 +193,7 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
     turns, is_on_the_way, is_kept = restarts.turns_of(name)[0], restarts.is_on_the_way(name), name in restarts.kept
     equal = [number for number in range(finished + 1) if turns.get(number) == given.whole]
     fitting = [number for number in range(finished + 1) if given.fits(turns.get(number))]
-    if run.is_strict and not is_kept and fitting:  # The caller has declared that the code starts from the top.
+    if _is_declared(run, name) and fitting:
         is_ambiguous = len(fitting) > 1 or (len(turns) == 1 and restarts.reruns.has_steps(name))
         is_unfinished = is_waiting or is_on_the_way or name in run.progress.states
         is_checked = is_ambiguous and not is_unfinished and _was_supplied(run, agent)
@@ -190,11 +208,15 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
         number = min(fitting, default=0)
     else:  # With "rerun", the steps of the passed turns roll the saga back.
         return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
-    is_distinct = len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1
     # Distinct inputs may only count the items. After a rerun, a later agent may read what that has written.
-    is_distinct = is_distinct and not (_may_hide_input(run, agent) or restarts.reruns.left)
-    is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or (is_on_the_way and _is_fixed(run, agent)))
-    return number, number == finished or is_only
+    is_distinct = (
+        len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1 and not restarts.reruns.left
+    )
+    is_planner = is_on_the_way and isinstance(agent, LlmAgent) and not (dict(agent)["tools"] or agent.sub_agents)
+    is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or is_planner)
+    # A rerun would continue an unfinished turn with another turn's input, so only a position is worth that check.
+    is_checked = _was_supplied(run, agent) and (name not in run.progress.states or restarts.doubts.of[name].is_numbered)
+    return number, number == finished or (is_only and not is_checked)
 
 
 def has_plugins(run: Run) -> bool:
@@ -208,25 +230,6 @@ def _builds_input(agent: BaseAgent) -> bool:
 def _was_supplied(run: Run, agent: BaseAgent) -> bool:
     """Return whether code has given a recorded turn something that its input does not show. Logging gives nothing."""
     return agent.name in run.restarts.supplied or any(map(_builds_input, descendants([agent])))
-
-
-def _may_hide_input(run: Run, agent: BaseAgent) -> bool:
-    """Return whether code can give a turn an item that its input and its stages' requests do not show."""
-
-    def has_code(each: BaseAgent) -> bool:
-        tools: list[object] = getattr(each, "tools", [])
-        callbacks = (value for name, value in each if name.endswith("_callback"))
-        return _builds_input(each) or any(callbacks) or not all(hasattr(tool, "action") for tool in tools)
-
-    return has_plugins(run) or any(map(has_code, descendants([agent])))
-
-
-def _is_fixed(run: Run, agent: BaseAgent) -> bool:
-    """Return whether an agent is only a model with a constant instruction, so that no code can give it an item."""
-    if not isinstance(agent, LlmAgent) or dict(agent)["tools"] or agent.sub_agents or has_plugins(run):
-        return False
-    callbacks = (value for name, value in agent if name.endswith("_callback"))
-    return not (any(callbacks) or callable(agent.instruction))
 
 
 async def reuse_step(
@@ -271,6 +274,18 @@ def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
         has_asked = any(each.is_question and each.owner == name for each in run.history.calls())
         if not has_asked or any(map(reruns.is_judged, reruns.around(turns))):  # It may only have said that it waits.
             reruns.note_answer(turns, name, text)
+
+
+def response_digest(content: types.Content | None) -> str:
+    """Identify the texts and calls of a model's response. ADK adds the calls' ids later."""
+    parts = (content.parts or []) if content else []
+    return value_digest([_call_digest(each.function_call) if each.function_call else each.text for each in parts])
+
+
+def note_arguments(run: Run, turn: Turn, request: Request) -> None:
+    """Add the fact of a tool's arguments, which a callback has changed."""
+    turn.is_supplied = True
+    run.restarts.reruns.add(open_turns(run), fact(CODE, turn.agent.name, value_digest(request.final)))
 
 
 def _call_digest(call: types.FunctionCall) -> str:

@@ -47,6 +47,7 @@ from amends.adk._turns import (
     match_turn,
     note_response,
     note_results,
+    response_digest,
     reuse_answers,
     start_turn,
     texts_in,
@@ -123,7 +124,7 @@ class Watcher(BasePlugin):
         """Note a partial response here too, because the session does not keep a sub-agent's partial events."""
         if (run := CURRENT.get()) and (turn := run.turn_of(callback_context)):
             turn.is_supplied |= turn.request is not None and texts_in(turn.request) != turn.texts
-            turn.streaming = bool(llm_response.partial)
+            turn.streaming, turn.response = bool(llm_response.partial), response_digest(llm_response.content)
             note_response(run, turn, llm_response)
             reuse_answers(run, turn, llm_response)
 
@@ -215,6 +216,8 @@ def _mark(run: Run, turn: Turn, event: Event) -> None:
     if event.partial:
         return
     turn.is_supplied |= event.actions is turn.context.actions and bool(event.actions.state_delta)
+    is_response = text_of(event) or (event.get_function_calls() and not event.long_running_tool_ids)
+    turn.is_supplied |= bool(turn.request and is_response) and response_digest(event.content) != turn.response
     if turn.is_supplied and run.restarts.custom_callers(event.author):
         event.custom_metadata = {**(event.custom_metadata or {}), SUPPLIED: True}
     if not event.get_function_calls():

@@ -1,0 +1,108 @@
+"""Checks the assumption that a restarted custom agent starts from the top, after a turn was taken for a finished one.
+
+A loop that continues midway leaves the same record if its turns look alike, and that turn's work was then due again.
+Nothing here decides which turn runs. It only decides whether the saga commits, commits as unproven, or rolls back.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import cache
+from typing import TYPE_CHECKING
+
+from amends.adk._inputs import Digests, Input, value_digest
+from amends.adk._reruns import ADVICE, SAME_ITEMS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from amends.adk._reruns import Reruns
+
+_SAME_REQUEST = "make request= return the same request again, and leave generated values to a default_factory"
+_SHOW_ITEM = (
+    "write each item to the state before its turn, or yield an agent_state after each turn and continue from it"
+)
+_number_digest = cache(value_digest)
+
+
+@dataclass(slots=True)
+class Turns:
+    """What this run has seen of one sub-agent."""
+
+    parent: str = ""
+    inputs: list[Digests] = field(default_factory=list[Digests])
+    recorded_count: int = 0
+    matched: int = 0
+    """The number of the recorded turn that the latest known input fits."""
+    is_declared: bool = False
+    """Whether `resume="rerun"` says that the parent starts from the top."""
+    is_assumed: bool = False
+    """Whether a turn's work did not run, because a finished turn may have done it."""
+    is_from_top: bool = False
+    """Whether the first input fits the first recorded turn."""
+    is_on_the_way: bool = False
+    """Whether the parent had yet to reach another unfinished sub-agent at the latest turn."""
+    is_alike: bool = False
+    """Whether an input fits two turns, or comes out of order."""
+    is_numbered: bool = False
+    """Whether two inputs differ only in a position, which starts again in a shortened list."""
+    is_counted: bool = False
+    """Whether only an earlier run's state, such as a counter, has identified the unfinished turn."""
+    has_diverged: bool = False
+    """Whether the parent has returned without repeating what it had written."""
+    is_varying: bool = False
+    """Whether a stage's request differs on each call. It may hold an id, or take its item from a queue."""
+
+    def add(self, given: Input, recorded: list[Digests], *, is_kept: bool) -> None:
+        """Note the input of a turn that starts."""
+        fitting = [number for number, each in enumerate(recorded) if given.fits(each)]
+        self.is_from_top |= not self.inputs and 0 in fitting
+        self.is_alike |= len(fitting) > 1 or given.given in self.inputs or (is_kept and 0 in fitting)
+        self.is_alike |= any(number < self.matched for number in fitting)
+        others = [each for each in (*recorded, *self.inputs) if not given.fits(each)]
+        positions = set(map(_number_digest, range(len(others) + 2)))
+        rest = {each for each in given.given.items() if each[1] not in positions}
+        self.is_numbered |= any(rest <= each.items() for each in others)
+        self.matched, self.recorded_count = min(fitting, default=self.matched), len(recorded)
+        self.inputs.append(given.given)
+
+
+class Doubts:
+    """The `Turns` of each sub-agent of a custom agent, since an agent above it last yielded an `agent_state`."""
+
+    def __init__(self, reruns: Reruns) -> None:
+        self.of: defaultdict[str, Turns] = defaultdict(Turns)
+        self._reruns = reruns
+
+    def leave(self, parent: str, *, has_repeated_state: bool) -> None:
+        """Note that a custom agent has returned with no question open."""
+        for name, each in self.of.items():
+            if each.parent != parent or not each.is_from_top:
+                continue
+            if each.is_declared:
+                each.has_diverged = len(each.inputs) < each.recorded_count and self._reruns.has_steps(name)
+            else:
+                each.has_diverged = not (has_repeated_state or (each.is_on_the_way and len(each.inputs) == 1))
+
+    def problems(self) -> Iterator[tuple[str, bool]]:
+        """Yield each doubt with its fix, and whether it rolls the saga back. Otherwise the commit is unproven."""
+        for name, each in self.of.items():
+            start, is_unclear = f"{each.parent} started again, and {name}", each.is_alike or each.has_diverged
+            if each.is_varying:
+                yield f"{start} built another request than in its earlier turn: {_SAME_REQUEST}", each.is_alike
+            if each.is_counted and name in self._reruns.equal_work:
+                yield f"{start} ran an earlier turn's request again: {ADVICE}", False
+            if each.is_declared and each.has_diverged:
+                yield f"{start} took fewer turns than before: {SAME_ITEMS}", True
+            elif each.is_declared:
+                if each.is_assumed and (each.is_alike or each.is_numbered) and self._loop_has_steps(each.parent):
+                    yield f"{start} skipped a turn whose item only code knows: {_SHOW_ITEM}", False
+            elif each.is_assumed or name in self._reruns.reused:
+                has_equal_work = name in self._reruns.equal_work
+                if is_unclear or (each.is_numbered and has_equal_work):
+                    yield f"{start} took a request for a finished turn's, but it may be due: {ADVICE}", has_equal_work
+
+    def _loop_has_steps(self, parent: str) -> bool:
+        looped = (name for name, each in self.of.items() if each.parent == parent and len(each.inputs) > 1)
+        return any(map(self._reruns.has_steps, looped))
