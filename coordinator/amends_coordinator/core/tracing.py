@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.states import ACTION, SagaState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
@@ -51,8 +51,18 @@ class Sampling:
         is_repaired = saga.state is SagaState.COMPENSATING and any(each.closed_time for each in saga.dead_letters)
         if saga.state not in EXPORTED_STATES and not is_repaired:
             return None
-        is_slow = (saga.ended_time or saga.updated_time) - saga.created_time >= self.slow_s * 1e6
+        is_slow = (saga.ended_time or saga.updated_time) - saga.created_time - _slept_us(saga) >= self.slow_s * 1e6
         return trace if is_slow or (self.keep_failed and saga.state is not SagaState.COMMITTED) else None
+
+
+def _slept_us(saga: Saga) -> int:
+    """Return for how long at least one step slept. That time does not make a saga slow."""
+    sleeps = filter(None, (saga.intent(name, ACTION) for name in saga.plan.sleeps))
+    total_us, counted_time = 0, saga.created_time
+    for start_time, end_time in sorted((each.created_time, each.updated_time) for each in sleeps):
+        total_us += max(0, end_time - max(start_time, counted_time))
+        counted_time = max(counted_time, end_time)
+    return total_us
 
 
 def trace_of(saga: Saga, *, ratio: float, parent_based: bool = True) -> Trace:

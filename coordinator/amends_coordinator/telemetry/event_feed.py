@@ -92,6 +92,7 @@ class EventFeed(LogTelemetry):
                 status_code=intent.last_code,
                 error=intent.last_error,
                 in_doubt=intent.unsettled,
+                is_sleep=intent.step in saga.plan.sleeps,
                 exception=self._exceptions.get(saga.id, {}).pop(intent.key, ""),
                 retry_in_us=None if intent.next_attempt_time is None else intent.next_attempt_time - self._clock.now(),
             )
@@ -205,6 +206,7 @@ class CallEnded:
     in_doubt: bool
     retry_in_us: int | None
     exception: str = ""
+    is_sleep: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -268,7 +268,7 @@ def _events(saga: Saga) -> Iterator[_Event]:
 
 
 def _step_span(saga: Saga, action: Intent) -> _SpanData:
-    """Show what attempts cannot: a skip, a best-effort failure, a wait, a whole fan-out or an undo-only step."""
+    """Show what attempts cannot: a skip, a best-effort failure, a sleep, a wait, a fan-out or an undo-only step."""
     attributes: _Attributes = {
         names.TRACE_SAGA_ID: saga.id,
         names.TRACE_STEP: action.step,
@@ -276,7 +276,7 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
     }
     error = action.last_error[:TEXT_LIMIT] if action.state in (IntentState.FAILED, IntentState.REJECTED) else None
     span_id = attempt_span_id(saga, action.step, action.direction, 0)
-    name = f"step {declared_name(action.step)}"
+    name = f"{'sleep' if action.step in saga.plan.sleeps else 'step'} {declared_name(action.step)}"
     return _SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
 
 

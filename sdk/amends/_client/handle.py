@@ -170,7 +170,7 @@ class SagaHandle(Generic[Out]):
                 advice = f"its steps are {', '.join(steps)}" if steps else "pass the class of its response"
                 raise errors.DefinitionError(f"the handle of saga {self._saga.name!r} has no step {step!r}; {advice}")
             step = known
-        return step.options.signal_class or step.action.call.method.response
+        return NoneType if step.is_sleep else step.options.signal_class or step.action.call.method.response
 
     def _output(self, saga: saga_pb2.Saga) -> object:
         declared: type[object] | None = self._saga.output_class

@@ -948,6 +948,7 @@ class DefinitionStatistics(_message.Message):
     COMPENSATION_FAILED_COUNT_FIELD_NUMBER: _builtins.int
     MEDIAN_COMPENSATION_DURATION_FIELD_NUMBER: _builtins.int
     P95_COMPENSATION_DURATION_FIELD_NUMBER: _builtins.int
+    SLEEPING_COUNT_FIELD_NUMBER: _builtins.int
     definition_name: _builtins.str
     """The definition's name."""
     running_count: _builtins.int
@@ -956,6 +957,8 @@ class DefinitionStatistics(_message.Message):
     """Sagas now `COMPENSATING`, whenever they started."""
     compensation_failed_count: _builtins.int
     """Sagas now `COMPENSATION_FAILED`, whenever they started."""
+    sleeping_count: _builtins.int
+    """Those of `running_count` that do nothing but sleep."""
     @_builtins.property
     def committed_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Committed sagas by the bucket in which they started, oldest first."""
@@ -983,10 +986,11 @@ class DefinitionStatistics(_message.Message):
         compensation_failed_count: _builtins.int = ...,
         median_compensation_duration: _duration_pb2.Duration | None = ...,
         p95_compensation_duration: _duration_pb2.Duration | None = ...,
+        sleeping_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["median_compensation_duration", b"median_compensation_duration", "p95_compensation_duration", b"p95_compensation_duration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed_counts", b"committed_counts", "compensated_counts", b"compensated_counts", "compensating_count", b"compensating_count", "compensation_failed_count", b"compensation_failed_count", "definition_name", b"definition_name", "median_compensation_duration", b"median_compensation_duration", "p95_compensation_duration", b"p95_compensation_duration", "running_count", b"running_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed_counts", b"committed_counts", "compensated_counts", b"compensated_counts", "compensating_count", b"compensating_count", "compensation_failed_count", b"compensation_failed_count", "definition_name", b"definition_name", "median_compensation_duration", b"median_compensation_duration", "p95_compensation_duration", b"p95_compensation_duration", "running_count", b"running_count", "sleeping_count", b"sleeping_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

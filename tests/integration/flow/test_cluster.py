@@ -2,9 +2,16 @@
 
 from datetime import timedelta
 
+import httpx
 import pytest
+from google.protobuf.struct_pb2 import Value
+from google.protobuf.timestamp_pb2 import Timestamp
 
-from amends import ParticipantServer, Saga
+from amends import NoStepResponseError, ParticipantServer, Saga
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
+from amends.v1.operator_service_pb2 import GetSagaStatisticsRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.integration.flow.workshop import Decision, Job, Order, work, workshop
 from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.telemetry.receiver import receiver
@@ -43,3 +50,39 @@ async def test_signal_at_another_node_during_a_fan_out_is_traced(postgres_ledger
         "step decision": ("succeeded", False),
         "step mail": ("failed", True),
     }
+
+
+@pytest.mark.slow
+async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, tmp_path):
+    """S12."""
+    saga, nap = Saga("s", input=Order), timedelta(seconds=2)
+    saga.sleep("nap", nap)
+    saga.wait_for_first("reply", Value, timeout=timedelta(milliseconds=1), on_timeout="continue")
+    async with receiver() as sink:
+        settings = {"ledger_url": postgres_ledger, "otlp_endpoint": f"http://{sink.address}", "stop_grace_s": 0.1}
+        async with (
+            embedded_coordinator(tmp_path, **settings) as second,
+            serve_console(Config(coordinator=second.address, port=0)) as url,
+            httpx.AsyncClient(base_url=url, trust_env=False, timeout=30) as browser,
+        ):
+            async with embedded_coordinator(tmp_path, **settings) as first:
+                await first.client.start(saga, Order(), saga_id="s")
+            saga.sleep("long", timedelta(minutes=30), after=())
+            await second.client.start(saga, Order(), saga_id="long")
+            await second.client.handle("s", "s").result(timedelta(seconds=100))
+            with pytest.raises(NoStepResponseError, match="timed_out"):
+                await second.client.handle(saga, "long").step_response("reply")
+            assert [each async for each in second.client.list(stalled_for=timedelta(milliseconds=1))] == []
+            request = GetSagaStatisticsRequest(start_time=Timestamp(seconds=1), end_time=Timestamp(seconds=2))
+            (row,) = (await OperatorServiceStub(second.channel).GetSagaStatistics(request)).definitions
+            assert (row.running_count, row.sleeping_count) == (1, 1)
+            page = (await browser.get("/sagas/long")).text
+            assert "Sleeping in step long" in page
+            assert "signal?step=long" not in page
+            assert 'data-state="SLEEPING"' in (await browser.get("/sagas")).text
+            assert "Set exactly one of" in (await browser.get("/sagas/long/signal?step=reply")).text
+            slept = (await second.client.get("s")).intents[0]
+            assert slept.update_time.ToDatetime() - slept.create_time.ToDatetime() >= nap
+            spans = await sink.trace("s", span_count=3)
+    steps = {span.name: (span["amends.step.state"], span.is_error) for span in spans if span.name != "saga s"}
+    assert steps == {"sleep nap": ("succeeded", False), "step reply": ("timed_out", False)}

@@ -9,7 +9,15 @@ import pytest
 from google.protobuf.struct_pb2 import Value
 from pydantic import BaseModel
 
-from amends import InvalidRequestError, Saga, SignalConflictError, SignalNotExpectedError, is_set, not_
+from amends import (
+    InvalidRequestError,
+    NoStepResponseError,
+    Saga,
+    SignalConflictError,
+    SignalNotExpectedError,
+    is_set,
+    not_,
+)
 from amends.v1 import saga_pb2
 from amends.v1.operator_service_pb2 import TerminateSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -81,6 +89,8 @@ async def test_empty_list_is_an_answer(rehearsal):
 @rehearsed
 async def test_timeout_continues_without_an_answer_or_a_failure(rehearsal, kind):
     handle = await rehearsal.client.start(branching(kind), Order())
+    with pytest.raises(NoStepResponseError, match="timed_out"):
+        await handle.step_response("reply")
     end = await handle.wait()
     assert (end.output, end.failed_steps, log.done) == (Answer(None), (), ["silence"])
     assert states(await handle.get())["reply"] == "TIMED_OUT"

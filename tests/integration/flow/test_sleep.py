@@ -55,6 +55,7 @@ async def test_sleeping_saga_shows_its_sleep_and_is_not_stalled(rehearsal):
     assert saga.progress_time == sleep.create_time
     assert [each.sleep_end_time async for each in rehearsal.client.list()] == [saga.sleep_end_time]
     assert await stalled(rehearsal) == []
+    assert await handle.step_response("cool_off") is None
     await handle.wait()
     assert not (await handle.get()).HasField("sleep_end_time")
 

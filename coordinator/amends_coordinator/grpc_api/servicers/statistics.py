@@ -32,6 +32,7 @@ async def saga_statistics(ledger: Ledger, request: pb.GetSagaStatisticsRequest) 
             committed_counts=[outcomes.final[SagaState.COMMITTED, n] for n in range(count)],
             compensated_counts=[outcomes.final[SagaState.COMPENSATED, n] for n in range(count)],
             running_count=outcomes.unfinished[SagaState.RUNNING],
+            sleeping_count=outcomes.sleeping_count,
             compensating_count=outcomes.unfinished[SagaState.COMPENSATING],
             compensation_failed_count=outcomes.unfinished[SagaState.COMPENSATION_FAILED],
         )

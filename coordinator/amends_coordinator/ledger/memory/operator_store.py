@@ -134,6 +134,7 @@ class MemoryOperatorStore(MemoryAccess):
         for saga in sorted(sagas, key=lambda each: (each.created_time, each.id), reverse=True):
             if saga.state not in (SagaState.COMMITTED, SagaState.COMPENSATED):
                 found.setdefault(saga.plan.name, Outcomes()).unfinished[saga.state] += 1
+                found[saga.plan.name].sleeping_count += saga.sleep_end_time is not None
             elif edges[0] <= saga.created_time < edges[-1]:
                 outcomes = found.setdefault(saga.plan.name, Outcomes())
                 outcomes.final[saga.state, bisect_right(edges, saga.created_time) - 1] += 1

@@ -131,6 +131,10 @@ def _call_prefix(saga_id: str, step: str, direction: str, method: str) -> Text:
 
 def _call_line(call: feed.CallEnded, error: str) -> Text:
     line = _call_prefix(call.saga_id, call.step, call.direction, call.method)
+    if call.is_sleep and call.retry_in_us is not None:
+        return line.append(f"sleeping for {duration(max(0, call.retry_in_us))}", BUSY)
+    if call.is_sleep and call.state == "SUCCEEDED":
+        return line.append("slept", STATE_STYLES[call.state])
     if call.outcome is None or call.state in NOTABLE_STATES:
         line.append(call.state.lower().replace("_", " "), STATE_STYLES[call.state])
     else:

@@ -6,8 +6,9 @@ from collections import defaultdict
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Integer, bindparam, func, literal_column, select, text, true, union_all
+from sqlalchemy import Integer, and_, bindparam, func, literal_column, select, text, true, union_all
 
+from amends_coordinator.core.model.saga import WAIT_FORMAT
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
@@ -23,8 +24,12 @@ if TYPE_CHECKING:
 
 _saga = schema.saga.c
 _FINAL = (SagaState.COMMITTED, SagaState.COMPENSATED)
+IS_SLEEPING = and_(
+    _saga.state == SagaState.RUNNING.value, _saga.format >= WAIT_FORMAT, _saga.progress_time > _saga.updated_time
+)
+"""See `Saga.sleep_end_time`."""
 _UNFINISHED = (
-    select(_saga.definition_name, _saga.state, func.count())
+    select(_saga.definition_name, _saga.state, func.count(), func.count().filter(IS_SLEEPING))
     .where(text("state IN ('RUNNING', 'COMPENSATING', 'COMPENSATION_FAILED')"))  # literals keep the plan on the index
     .with_hint(schema.saga, "INDEXED BY ix_saga_state", "sqlite")
     .group_by(_saga.definition_name, _saga.state)
@@ -41,8 +46,9 @@ def count_outcomes(connection: Connection, edges: Sequence[Instant]) -> Mapping[
     for name, outcomes in found.items():
         read = partial(_compensation_us, connection, name, edges)
         outcomes.compensation_us.extend(skipping_corrupt_times(connection, "sagas", read))
-    for name, word, count in connection.execute(_UNFINISHED):
+    for name, word, count, sleeping_count in connection.execute(_UNFINISHED):
         found[name].unfinished[SagaState(word)] = count
+        found[name].sleeping_count += sleeping_count
     return dict(found)
 
 
