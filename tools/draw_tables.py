@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TypeVar
 from unittest.mock import Mock
 
+from google.protobuf.empty_pb2 import Empty
 from opentelemetry.metrics import Meter
 from sqlalchemy import Table
 from sqlalchemy.dialects import postgresql
@@ -128,7 +129,7 @@ def faults() -> str:
     for case in cases:
         calls.setdefault((f"`{case.fault}`", case.story), set()).add(case.call)
     every_call = max(calls.values(), key=len)
-    sleeper = Saga("sleeper", input=trip.input_class)
+    sleeper = Saga("sleeper", input=Empty)
     sleeper.sleep("pause", timedelta(seconds=1))
     waits = (*cases_of(trip), *cases_of(sleeper))
     calls |= {(f"`{case.fault}`", case.story): {case.call} for case in waits if case.call in ("signal", "sleep")}

@@ -71,7 +71,7 @@ async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, 
             await second.client.start(saga, Order(), saga_id="long")
             await second.client.handle("s", "s").result(timedelta(seconds=100))
             with pytest.raises(NoStepResponseError, match="timed_out"):
-                await second.client.handle(saga, "long").step_response("reply")
+                await second.client.handle(saga, "long").step_response("reply", timeout=timedelta(seconds=60))
             assert [each async for each in second.client.list(stalled_for=timedelta(milliseconds=1))] == []
             request = GetSagaStatisticsRequest(start_time=Timestamp(seconds=1), end_time=Timestamp(seconds=2))
             (row,) = (await OperatorServiceStub(second.channel).GetSagaStatistics(request)).definitions

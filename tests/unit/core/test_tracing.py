@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.events import Started, Woken
 from amends_coordinator.core.model.ids import Instant, SagaId, StepName
+from amends_coordinator.core.model.plan import NO_CALL, SleepPlan
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.core.tracing import attempt_span_id, attempt_traceparent, saga_span_id, trace_of
+from amends_coordinator.core.tracing import Sampling, attempt_span_id, attempt_traceparent, saga_span_id, trace_of
 from tests.support.api.samples import compiled_errand, failed_saga
+from tests.support.core.sagas import at, read, saga_with
 
 SAGA = failed_saga(compiled_errand()).saga
 ORPHAN = replace(SAGA, traceparent="")
@@ -54,3 +59,12 @@ def test_ratio_overrides_the_parent_unless_parent_based():
     for flags, ratio in (("00", 1.0), ("01", 0.0)):
         trace = trace_of(replace(SAGA, traceparent=STARTER[:-2] + flags), ratio=ratio, parent_based=False)
         assert (trace.sampled, trace.parent_span_id) == (bool(ratio), STARTER.split("-")[2])
+
+
+def test_only_the_time_outside_sleeps_makes_a_saga_slow() -> None:
+    """Two parallel sleeps of 10 s end after 10 s, and the saga waited 2 s for its first decision."""
+    sleeps = (dataclasses.replace(read(name), action=NO_CALL, form=SleepPlan(duration_us=10_000_000)) for name in "ab")
+    saga = decide(decide(saga_with(tuple(sleeps)), Started(at(2))).saga, Woken(at(12))).saga
+    for slow_s, is_slow in ((2, True), (3, False)):
+        sampling = Sampling(ratio=0, parent_based=False, keep_failed=True, slow_s=slow_s)
+        assert (sampling.exported_trace(saga) is not None) is is_slow

@@ -65,9 +65,7 @@ def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> Id
     return IdempotencyKey(f"{saga_id}/{step}/{direction.lower()}")
 
 
-_RESULT_STATES = frozenset(
-    {IntentState.SUCCEEDED, IntentState.SKIPPED, IntentState.FAILED, IntentState.REJECTED, IntentState.RESOLVED}
-)
+_RESULT_STATES = STEP_DONE | {IntentState.REJECTED}
 
 
 class Failure(Struct, frozen=True, kw_only=True):

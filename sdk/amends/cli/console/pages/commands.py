@@ -35,9 +35,10 @@ async def signal(visit: Visit) -> Response:
     wait = next((each.signal for each in definition.steps if each.name == step and each.HasField("signal")), None)
     if wait is None:
         raise HTTPException(404, "The saga has no such signal.")
-    empty = GetMessageClass(pool_of(definition).FindMessageTypeByName(wait.message_type))()
-    answers = answer_fields(empty.DESCRIPTOR) if wait.single_answer else []
-    for field in empty.DESCRIPTOR.fields:
+    kind = pool_of(definition).FindMessageTypeByName(wait.message_type)
+    empty = GetMessageClass(kind)()
+    answers = answer_fields(kind) if wait.single_answer else []
+    for field in kind.fields:
         # Dataclass fields would be missing from the example. It has no answer, so that the operator must choose one.
         if field.has_presence and field.message_type is None and field not in answers:
             setattr(empty, field.name, field.default_value)
@@ -51,9 +52,7 @@ async def signal(visit: Visit) -> Response:
         await visit.api.call_once(visit.api.sagas.SignalSaga, request)
 
     back = f"/sagas/{saga.saga_id}"
-    return await confirm(
-        visit, "signal", apply, back=back, saga=saga, kind=empty.DESCRIPTOR, answers=answers, example=example
-    )
+    return await confirm(visit, "signal", apply, back=back, saga=saga, kind=kind, answers=answers, example=example)
 
 
 async def retry(visit: Visit) -> Response:
