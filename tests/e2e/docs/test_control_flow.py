@@ -23,7 +23,7 @@ def test_guide_and_a_rejection_after_a_kill(terminal):
         "fallback +action +SKIPPED",
     ):
         assert re.search(line, shown), shown
-    jobs["amends dev --keep &"].wait_for("sleeping for")
+    jobs["amends dev --keep &"].wait_for("slept")
     terminal.run("amends export offer.py --out exported")
     assert "sleeps for 1 s" in terminal.run("amends check offer.py")
 
