@@ -314,7 +314,7 @@ class SagaSequence(BaseAgent):
         )
 
     def _start(self, ctx: InvocationContext, saga_id: str) -> Event:
-        state = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
+        state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
         state |= {"saga_unproven": False} if ctx.session.state.get("saga_unproven") else {}
         state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
         actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)

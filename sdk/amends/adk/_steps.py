@@ -299,7 +299,7 @@ class Steps:
 
     def differences(self, request: Request, name: str, again: Callable[[], Message]) -> list[tuple[object, object]]:
         """Return the old and new value of each field in which a step differs. `again` exposes generated values."""
-        if isinstance(request.given, dict) and self.is_equal(request, name, request.given):
+        if request.given.__class__ is dict and self.is_equal(request, name, request.given):
             return []
         old, new = leaves(self._recorded(request, name)), leaves(request.build())
         changed = [path for path in old | new if old.get(path) != new.get(path)]
