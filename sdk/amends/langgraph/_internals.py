@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
 
     from langgraph.checkpoint.base import CheckpointTuple
+    from langgraph.store.base import BaseStore
 
 TASK_KEY = "langgraph_checkpoint_ns"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
@@ -69,7 +70,9 @@ def interrupt_id(task: str, number: int) -> str:
     return cast("str", vars(langgraph.types)["_interrupt_id"](task, number))
 
 
-def hooks(on_question: Callable[[object], object], on_call: Callable[[str, object], None]) -> dict[str, object]:
+def hooks(
+    on_question: Callable[[object], object], on_call: Callable[[str, object], None], store: BaseStore | None = None
+) -> dict[str, object]:
     """Return the `configurable` entries that make LangGraph call two functions, in the context of a running task.
 
     They also turn off the cache of the graph and its subgraphs. A hit would skip a step or an approval, and only a run
@@ -78,6 +81,7 @@ def hooks(on_question: Callable[[object], object], on_call: Callable[[str, objec
     Args:
         on_question: Called by each `interrupt()` with its value. It returns an answer or `Unanswered`.
         on_call: Called with the namespace and the arguments of each `@task` call.
+        store: The graph's store. LangGraph takes it from these entries, and not from the graph.
     """
 
     def get_null_resume(_consume: bool = False) -> object:
@@ -99,7 +103,7 @@ def hooks(on_question: Callable[[object], object], on_call: Callable[[str, objec
     return {
         "__pregel_scratchpad": SimpleNamespace(get_null_resume=get_null_resume),
         "__pregel_stream": StreamProtocol(on_event, {"tasks"}),
-        "__pregel_runtime": Runtime(),  # LangGraph reads it wherever it finds a stream
+        "__pregel_runtime": Runtime(store=store),  # LangGraph reads it wherever it finds a stream
         "__pregel_cache": None,
     }
 

@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
 FINAL_NOTE = "amends_final"
+INVALID_STATE = (ValueError, TypeError)
+"""What `aget_state` raises if the stored state does not fit the next node's Pydantic model or dataclass."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
 
 
@@ -110,14 +112,16 @@ class Invocation:
             )
         if not self._starts and given is not None and given.resume is None and not (given.update or given.goto):
             raise GraphRunError("the Command is empty: resume=None is no answer; pass None to continue without one")
-        if address.get("checkpoint_ns") or (
-            checkpoint_of(self._config) not in (None, checkpoint_of((await self.state(latest=True)).config))
+        latest = await thread.get()
+        if address.get("checkpoint_ns") or checkpoint_of(self._config) not in (
+            None,
+            latest and latest.checkpoint["id"],
         ):
             raise GraphRunError(TIME_TRAVEL)
         self._own = await thread.latest_of(self._saga_id)
         if self._own is not None:
             return
-        latest, owner = await thread.get(), recorded(await thread.origin(), SAGA_KEY)
+        owner = recorded(await thread.origin(), SAGA_KEY)
         if not self._starts:
             holder = f"belongs to saga {owner!r}" if owner else "was not started by run_graph"
             raise GraphRunError(f"saga {self._saga_id!r} cannot resume thread {thread.id!r}, which {holder}")
@@ -142,7 +146,8 @@ class Invocation:
 
         resume = None if self._starts or self._input is None else self._input.resume
         if resume is not None:
-            self._shown = [each.id for each in (await self.state(latest=True)).interrupts]
+            with suppress(*INVALID_STATE):  # no question waits, and the saga may have an outcome to report
+                self._shown = [each.id for each in (await self.state(latest=True)).interrupts]
         async with self._turn.take(saga_is_open, wait):
             if not self._turn.is_start:
                 self._own = await self.thread.latest_of(self._saga_id)
@@ -228,7 +233,8 @@ class Invocation:
         options = {**self._options, "durability": "async" if given in (None, "exit") else given}
         ours["configurable"] = configurable
         with _as_root_graph(), tasks.following():
-            config = merge_configs({"configurable": hooks(tasks.on_question, tasks.on_call)}, self._config, ours)
+            hooked = hooks(tasks.on_question, tasks.on_call, self._graph.store)
+            config = merge_configs({"configurable": hooked}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
             await cast("Any", self._graph).ainvoke(self._input, config, **options)
 
@@ -251,6 +257,16 @@ class Invocation:
         hidden = handler_questions(await self.thread.get("", checkpoint_of(state.config)), {t.id for t in state.tasks})
         # LangGraph lists a question of a nested `@task` once for each caller.
         return state._replace(interrupts=tuple({each.id: each for each in (*state.interrupts, *hidden)}.values()))
+
+    async def last_values(self) -> Any:
+        """Return the state of a saga that has ended, even if an invalid state is what ended it."""
+        try:
+            return (await self.state()).values
+        except INVALID_STATE:
+            if (own := await self.thread.latest_of(self._saga_id)) is None:
+                raise
+            stored = own.checkpoint["channel_values"]
+            return {key: stored[key] for key in self._graph.stream_channels_list if key in stored}
 
     async def choose_final(self, state: StateSnapshot) -> StateSnapshot:
         """Return the state to commit. The first run that gets this far chooses it, because its commit may succeed."""

@@ -161,9 +161,11 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
         await _roll_back(saga, error)
     if isinstance(saga.outcome, Committed) or isinstance(error, SagaNotRunningError):
         error = None  # it is not what ended the saga
+    if saga.outcome is None:
+        state = await invocation.state()
+        return GraphRun(saga.saga_id, None, state.values, state.interrupts, error)
     final = await invocation.final() if isinstance(saga.outcome, Committed) else None
-    state = final or await invocation.state()
-    return GraphRun(saga.saga_id, saga.outcome, state.values, () if saga.outcome else state.interrupts, error)
+    return GraphRun(saga.saga_id, saga.outcome, final.values if final else await invocation.last_values(), (), error)
 
 
 async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
@@ -179,6 +181,8 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
             await invocation.invoke(saga.tasks, remembered, {CONFIG_KEY: saga})
     except Exception as error:
         if not saga.tasks.started:
+            if invocation.is_new and await invocation.thread.inputs():
+                return error  # the input is invalid, and the saga takes no other
             raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
         if not (saga.failures or saga.tasks.errors or saga.outcome):
             await invocation.refuse_invalid_answer(error)

@@ -7,6 +7,7 @@ import math
 from collections.abc import Collection
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import fields, is_dataclass
 from functools import cached_property
 from itertools import pairwise
 from traceback import walk_tb
@@ -20,6 +21,7 @@ from langgraph.callbacks import GraphCallbackHandler
 from langgraph.constants import END
 from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
 from langgraph.types import Command, Send, interrupt
+from pydantic import BaseModel
 
 from amends.langgraph._attempts import Attempt, Position, ToolCall, are_parallel
 from amends.langgraph._internals import TASK_KEY, Unanswered, is_by_id, is_call, slot_of, triggers
@@ -589,7 +591,11 @@ def _run_id() -> UUID | None:
 
 
 def _without_managed_keys(state: object) -> object:
-    if not isinstance(state, dict):
+    if isinstance(state, BaseModel):
+        state = dict(state)
+    elif is_dataclass(state):
+        state = {each.name: getattr(state, each.name) for each in fields(state)}
+    elif not isinstance(state, dict):
         return state
     return {key: value for key, value in cast("dict[object, object]", state).items() if key not in MANAGED_KEYS}
 

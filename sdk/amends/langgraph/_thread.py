@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from dataclasses import fields, is_dataclass
-from typing import TYPE_CHECKING, Any, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast, get_args
 from uuid import NAMESPACE_OID, uuid5
 
 from langchain_core.messages import BaseMessage
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 SAGA_KEY = "amends_saga_id"
 STORE_POLL_S, STORE_TIMEOUT_S = 0.01, 60.0
+MAX_EXACT_FLOAT = 2**53
 
 
 class GraphRunError(AmendsError):
@@ -53,29 +55,43 @@ class Thread:
         chosen = {} if checkpoint_id is None else {"checkpoint_id": checkpoint_id}
         return {"configurable": {"thread_id": self.id, "checkpoint_ns": namespace, **chosen}}
 
-    def digest(self, value: object) -> str:
-        """Hash a value and its class, without the order of its keys and the ids that LangGraph gives to messages."""
+    def digest(self, value: object, *, classes: bool = True) -> str:
+        """Hash a value and its class, so that a copy from a checkpoint has the same digest.
+
+        These do not count: the order of keys, the ids that LangGraph gives to messages, and `0` against `0.0`, because
+        Pydantic converts a default only when it loads a model.
+
+        Args:
+            value: A value that the checkpointer can store.
+            classes: False hashes models and dataclasses as dicts of their fields.
+        """
         item: Any = value
-        name = f"{type(value).__module__}.{type(value).__qualname__}"
+        digest, attributes = partial(self.digest, classes=classes), None
         if isinstance(value, BaseModel):
-            kept = ((key, each) for key, each in value if key != "id" or not isinstance(value, BaseMessage))
-            item = [name, {key: self._field_digest(value, key, each) for key, each in kept}]
+            kept = {key: each for key, each in value if key != "id" or not isinstance(value, BaseMessage)}
+            attributes = {key: self._field_digest(value, key, each) for key, each in kept.items()} if classes else kept
         elif is_dataclass(value):
-            item = [name, {each.name: getattr(value, each.name) for each in fields(value)}]
-        elif hasattr(value, "_asdict"):  # a named tuple
-            item = [name, item._asdict()]
+            attributes = {each.name: getattr(value, each.name) for each in fields(value)}
+        elif classes and hasattr(value, "_asdict"):  # a named tuple
+            attributes = item._asdict()
+        elif isinstance(value, float) and value.is_integer() and abs(value) < MAX_EXACT_FLOAT:
+            item = int(value)
+        if attributes is not None:
+            item = [f"{type(item).__module__}.{type(item).__qualname__}", attributes] if classes else attributes
         kind = type(cast("object", item))
         if issubclass(kind, dict):
-            item = {"keys": sorted(map(self.digest, item.items()))}
+            item = {"keys": sorted(map(digest, item.items()))}
         elif issubclass(kind, set | frozenset):
-            item = {"members": sorted(map(self.digest, item))}
+            item = {"members": sorted(map(digest, item))}
         elif issubclass(kind, list | tuple):
-            item = list(map(self.digest, item))
+            item = list(map(digest, item))
         return hashlib.sha256(repr(self._serde.dumps_typed(item)).encode()).hexdigest()[:16]
 
     def _field_digest(self, model: BaseModel, key: str, value: object) -> str:
+        """A model is stored as a dict, and gets back only the classes that its fields declare."""
+        field = type(model).model_fields.get(key)
         try:
-            return self.digest(value)
+            return self.digest(value, classes=field is not None and _declares_class(field.annotation))
         except TypeError:  # LangGraph stores what the model's own serializer returns
             return self.digest(model.model_dump(include={key}))
 
@@ -142,6 +158,12 @@ class Thread:
     async def notes(self, kind: str) -> list[Any]:
         writes = (write for each in await self.inputs() for write in each.pending_writes or ())
         return [value for _, channel, value in writes if channel == kind]
+
+
+def _declares_class(annotation: object) -> bool:
+    """Whether a type annotation names a model or a dataclass."""
+    is_model = isinstance(annotation, type) and BaseModel in annotation.__mro__
+    return is_model or is_dataclass(annotation) or any(map(_declares_class, get_args(annotation)))
 
 
 async def _stored(read: Callable[[], Awaitable[Any]]) -> Any:
