@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import uvloop
 
+from amends._threads import to_thread
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
@@ -123,10 +124,10 @@ async def serve(
     settings.check()
     security = Security(settings)
     if embedding is None:
-        await asyncio.to_thread(_create_if_missing, settings.ledger_url)
+        await to_thread(_create_if_missing, settings.ledger_url)
     else:
-        await asyncio.to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, embedded=True)
-    exports = await asyncio.to_thread(_open_exports, settings, owns_logging=embedding is None)
+        await to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, embedded=True)
+    exports = await to_thread(_open_exports, settings, owns_logging=embedding is None)
     server = ApiServer(api_settings(settings, security, embedding))
     try:
         await _serve_incarnations(
@@ -142,7 +143,7 @@ async def serve(
     finally:
         await server.stop(0)
         if exports is not None:
-            await asyncio.to_thread(exports.close)
+            await to_thread(exports.close)
 
 
 async def _serve_incarnations(

@@ -1,10 +1,14 @@
-"""A thread pool that still works while the interpreter shuts down."""
+"""Thread pools that work while the interpreter shuts down, or while an application has filled its own."""
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
+import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import cache, partial
 from typing import ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -41,3 +45,18 @@ class ThreadPool(ThreadPoolExecutor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         self._closed = True
         super().shutdown(wait, cancel_futures=cancel_futures)
+
+
+async def to_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Like `asyncio.to_thread`, but outside the loop's default executor.
+
+    An embedded coordinator shares its application's loop, whose threads may all be waiting for that coordinator.
+    """
+    call = partial(contextvars.copy_context().run, function, *args, **kwargs)
+    return await asyncio.get_running_loop().run_in_executor(_pool(os.getpid()), call)
+
+
+@cache
+def _pool(_pid: int) -> ThreadPool:
+    """A forked child needs a pool of its own, because it inherits no threads."""
+    return ThreadPool(max_workers=32, thread_name_prefix="amends")

@@ -15,6 +15,7 @@ import jwt
 import requests
 from cachetools import LRUCache
 
+from amends._threads import to_thread
 from amends._tls import CredentialsError, WatchedFiles
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
 from amends_coordinator.logger import get_logger
@@ -131,7 +132,7 @@ class _RemoteKeys:
         await asyncio.sleep(max(0.0, self._tried_s + MIN_REFRESH_S - time.monotonic()))
         began_s = time.monotonic()
         try:
-            self._keys = await asyncio.wait_for(asyncio.to_thread(self._fetch), 2 * FETCH_TIMEOUT_S)
+            self._keys = await asyncio.wait_for(to_thread(self._fetch), 2 * FETCH_TIMEOUT_S)
         except (OSError, CredentialsError) as error:
             # The text of a requests error contains the URL, which may hold a secret.
             _log.warning("cannot fetch JWKS", error=type(error).__name__ if isinstance(error, OSError) else str(error))

@@ -11,9 +11,9 @@ from langchain_core.runnables import ensure_config
 
 from amends._client.attached_saga import AttachedSaga
 from amends._client.claims import steps_with_effects
-from amends._client.loop_thread import Runner
 from amends._client.sync_sagas import SyncAttachedSaga
 from amends.errors import SagaNotRunningError, StepRejected
+from amends.langgraph._executor import NodeRunner
 from amends.langgraph._reasons import dropped_error
 from amends.langgraph._tasks import Tasks
 from amends.langgraph._thread import GraphRunError, Thread
@@ -95,17 +95,18 @@ class GraphSaga(AttachedSaga):
 
     async def _call(self, name: str, method: Any, request: Any = None, **options: Any) -> Any:
         self._running()
+        guard = self.tasks.watchdog.guard
         if options.get("read_only"):
             read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
-            name = await self.tasks.name_read(name, self._thread.digest([read.method, read.request.value]))
+            name = await guard(self.tasks.name_read(name, self._thread.digest([read.method, read.request.value])))
             return await super().call(name, method, request, **options)
-        attempt = await self.tasks.request(name)
+        attempt = await guard(self.tasks.request(name))
         try:
             result = await super().call(name, method, request, **options)
         except (StepRejected, SagaNotRunningError):
             self.tasks.discard(name)
             raise
-        await self.tasks.claim(name, attempt)
+        await guard(self.tasks.claim(name, attempt))
         return result
 
     def _required(self, name: str, request: Callable[[], Awaitable[Any]]) -> Any:
@@ -156,7 +157,7 @@ def current_saga() -> AttachedSaga:
     try:
         asyncio.get_running_loop()
     except RuntimeError:  # a coroutine that nobody can await would skip its step
-        return cast("AttachedSaga", SyncAttachedSaga(Runner(saga.loop), saga))
+        return cast("AttachedSaga", SyncAttachedSaga(NodeRunner(saga.loop), saga))
     return saga
 
 

@@ -24,6 +24,7 @@ from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel
 
 from amends.langgraph._attempts import Attempt, Position, ToolCall, are_parallel
+from amends.langgraph._executor import NodeRunner, Watchdog
 from amends.langgraph._internals import TASK_KEY, Unanswered, is_by_id, is_call, slot_of, triggers
 from amends.langgraph._questions import MAX_UNUSED_ANSWERS, Questions
 from amends.langgraph._reasons import (
@@ -83,7 +84,7 @@ class Tasks(GraphCallbackHandler):
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started = self.at_breakpoint = False
         self.lost, self.subgraph_nodes = set[str](), set[str]()
-        self.questions = Questions(self._note)
+        self.questions, self.watchdog = Questions(self._note), Watchdog()
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
         self._root: UUID | None = None
@@ -453,7 +454,7 @@ class Tasks(GraphCallbackHandler):
         try:
             asyncio.get_running_loop()
         except RuntimeError:  # a sync node has invoked a subgraph
-            asyncio.run_coroutine_threadsafe(self.store(), self.loop).result()
+            NodeRunner(self.loop).run(lambda: self.watchdog.guard(self.store()))
 
     def _locate(self, step: str) -> tuple[Attempt, list[Position]]:
         run_id, address = _run_id(), _config().get("configurable", {})

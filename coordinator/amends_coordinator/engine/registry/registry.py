@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
+from amends._threads import to_thread
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.participant_types import TypeSource
@@ -139,7 +140,7 @@ class Registry:
         async with self._lock:
             now = self._clock.now()
             # Checking many files would block the event loop. The lock keeps the state stable for the thread.
-            participant = await asyncio.to_thread(self._validated_row, announcement, now)
+            participant = await to_thread(self._validated_row, announcement, now)
             instance = InstanceRow(
                 participant=announcement.participant,
                 instance_id=announcement.instance_id,
@@ -175,7 +176,7 @@ class Registry:
         await self.refresh()
         async with self._lock:
             now = self._clock.now()
-            participant = await asyncio.to_thread(self._validated_static_row, static, now)
+            participant = await to_thread(self._validated_static_row, static, now)
             await self._ledger.put_participant(participant, None, audit)
             self._forget_stored(participant.name)
             self._known.put(participant)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from amends._threads import to_thread
 from amends_coordinator.engine.registry.announcements import StaticParticipant
 from amends_coordinator.engine.registry.errors import UnusableConnectionError
 
@@ -46,7 +46,7 @@ class StaticParticipants:
         """
         await self._registry.refresh()
         self._registry.require_name_for_static(request.participant)
-        if faults := await asyncio.to_thread(self._describing.faults, request.connection):
+        if faults := await to_thread(self._describing.faults, request.connection):
             raise UnusableConnectionError(faults)
         services, descriptors = request.services, request.descriptors
         if descriptors is None:

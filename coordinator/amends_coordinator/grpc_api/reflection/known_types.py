@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from cachetools import FIFOCache, LRUCache
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
+from amends._threads import to_thread
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.auth.principals import Principal, Role
 from amends_coordinator.core.model.client import TEMPLATE_NAME
@@ -84,7 +85,7 @@ class KnownTypes:
             participants = (each for each in self._registry.type_sources() if self._sees_services(each.services))
             sources = [*participants, *reversed(list(self._definitions.values()))]
             if self._merged is None or self._merged[0] != sources:
-                self._merged = sources, await asyncio.to_thread(self._merge, sources)
+                self._merged = sources, await to_thread(self._merge, sources)
             return self._merged[1]
 
     def _merge(self, sources: list[TypeSource]) -> TypeIndex:
@@ -118,7 +119,7 @@ class KnownTypes:
             # Mark each one as read only after it is cached, because the caller may be cancelled at any await.
             unread, hidden = await self._unread()
             for stored in reversed(unread):
-                digest, source = await asyncio.to_thread(_source, stored)
+                digest, source = await to_thread(_source, stored)
                 key = digest, frozenset[str]() if self._principal is None else source.services
                 self._definitions[key] = self._definitions.pop(key, source)
                 self._read.add((stored.name, stored.version))

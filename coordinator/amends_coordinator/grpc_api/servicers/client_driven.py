@@ -12,6 +12,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from msgspec.structs import replace
 
 from amends._batching import DescriptorSet
+from amends._threads import to_thread
 from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
@@ -130,7 +131,7 @@ class TemplateCache:
         if (stored := cache.get(key)) is None:
             async with self._resolving:
                 if (stored := cache.get(key)) is None:
-                    candidate = await asyncio.to_thread(self._resolved, resolve)
+                    candidate = await to_thread(self._resolved, resolve)
                     stored = cache[key] = await self._definitions.register(candidate, make_default=False)
         return stored
 

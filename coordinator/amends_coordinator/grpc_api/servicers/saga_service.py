@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from amends._threads import to_thread
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.audit import audit_entry
 from amends_coordinator.auth.caller import current_caller
@@ -94,7 +95,7 @@ class SagaService:
         await self._registry.refresh()
         # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
-            candidate = await asyncio.to_thread(self._resolved, request.definition, self._registry.type_sources())
+            candidate = await to_thread(self._resolved, request.definition, self._registry.type_sources())
         principal, plan = current_caller.get().principal, self._definitions.compiled(candidate).plan
         named = (step.participant for step in plan.by_name.values())
         require_participants(principal, plan, named, self._registry.possible_services)

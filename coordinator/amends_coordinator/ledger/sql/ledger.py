@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from amends._threads import to_thread
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
@@ -116,7 +117,7 @@ class _Access:
 
     async def stop(self) -> None:
         await self.writer.stop()
-        await asyncio.to_thread(self.pool.close)
+        await to_thread(self.pool.close)
         if self.lock is not None:
             self.lock.release()
 
@@ -165,11 +166,11 @@ class SqlLedger:
 
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:
         lock = self._dialect.lock()
-        await asyncio.to_thread(self._dialect.check_location, must_exist=True)
+        await to_thread(self._dialect.check_location, must_exist=True)
         if lock is not None:
-            await asyncio.to_thread(lock.acquire)
+            await to_thread(lock.acquire)
         try:
-            await asyncio.to_thread(migrate.require_schema, self._dialect)
+            await to_thread(migrate.require_schema, self._dialect)
         except BaseException:
             if lock is not None:
                 lock.release()

@@ -31,6 +31,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
+from amends._threads import to_thread
 from amends_coordinator.ledger.sql.connection import Begin, DataRefusedError, LockWaitError, WriteConnection
 from amends_coordinator.ledger.sql.membership import lock_own_row
 from amends_coordinator.ledger.sql.write.batch import (
@@ -206,7 +207,7 @@ class Writer:
         self._stopping.set()
         self._pending.append(_Stop())
         self._flush()
-        await asyncio.to_thread(self._thread.join)
+        await to_thread(self._thread.join)
         self._watchdog.cancel()
 
     def _check_response(self) -> None:
