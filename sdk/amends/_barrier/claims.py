@@ -51,6 +51,11 @@ class GuardedCall:
         """The time of the action's first attempt. Defaults to now if the caller omitted the header."""
         return (self.step.step_time or datetime.now(UTC)).astimezone(UTC)
 
+    @property
+    def row_proves_outcome(self) -> bool:
+        """Whether this is an action that counts as not done if its row is missing or rejected."""
+        return is_recorded(self.step.direction, self.step.kind)
+
     def reject(self, refusal: Rejected, *, sealed: bool) -> Verdict:
         """Encode a rejection. The barrier, not the handler, decides whether it is sealed."""
         copy = Rejected(refusal.message, reason=refusal.reason, sealed=sealed, metadata=refusal.metadata)
@@ -58,7 +63,7 @@ class GuardedCall:
 
     def records(self, refusal: Rejected) -> bool:
         """Return whether a rejection is final. One with a code that the step does not count leaves the key open."""
-        return is_recorded(self.step.direction, self.step.kind) and is_rejection(self.step, refusal.code)
+        return self.row_proves_outcome and is_rejection(self.step, refusal.code)
 
     def own_row(self, state: RowState) -> dict[str, object]:
         """Return the row for this call's key."""

@@ -15,7 +15,8 @@ from typing import Any, Generic, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from amends._barrier.claims import GuardedCall, read_action
-from amends._barrier.errors import BarrierUseError, UndecidedError
+from amends._barrier.errors import BarrierUseError, UndecidedError, log
+from amends._barrier.rules import RowState
 from amends._barrier.store import AsyncStore, Store
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import run_to_completion
@@ -55,6 +56,8 @@ class GuardedWork(ABC):
         with store.translate_errors():
             limit_lock_wait(store, self.call)
             verdict, must_commit = self._claim(store)
+            if verdict is None and (verdict := self._refuse_earlier_write(store)) is not None:
+                must_commit = True
         state = self.call.step.state
         self.restarts = verdict is None and state.restarts_with_action and state.stored_action is not None
         if self.restarts:
@@ -63,6 +66,30 @@ class GuardedWork(ABC):
             store.commit()
         # Only after the commit: the dispatcher sends a verdict even if an exception follows.
         self.verdict, self._entered = verdict, verdict is None
+
+    def _refuse_earlier_write(self, store: Store) -> Verdict | None:
+        """Fail an action that wrote before it claimed its key, because a crash in between would leave no row.
+
+        The row becomes `started`, so that no compensation or lookup takes the action for one that never ran.
+        """
+        step = self.call.step
+        sent = step.state.writes.first_sent() if step.state.writes is not None else None
+        if sent is None or not self.call.row_proves_outcome:
+            return None
+        store.transition(step.ledger, step.key, was=RowState.RUNNING, values={"state": RowState.STARTED.value})
+        text = (
+            f"{sent} was sent before the barrier was opened, so the barrier cannot guard it: send it inside "
+            "barrier.effect or amends.django.effect, or give it its own step"
+        )
+        log.error("%s (key %s)", text, step.key)
+        return wire.aborted(text)
+
+    def caught_refusal(self) -> Rejected | TryLater | None:
+        """Return the refusal that left the block, unless a remote write of the handler contradicts it."""
+        error, writes = self.block_error, self.call.step.state.writes
+        if isinstance(error, Rejected | TryLater) and (writes is None or writes.review(error) is error):
+            return error
+        return None
 
     @abstractmethod
     def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
@@ -134,8 +161,8 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
 
     async def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
         """Commit. A refusal that left the block wins, even if the handler caught it."""
-        if isinstance(self.work.block_error, Rejected | TryLater):
-            return await self._refuse(self.work.block_error)
+        if (refusal := self.work.caught_refusal()) is not None:
+            return await self._refuse(refusal)
         try:
             return await self.store.run(
                 lambda store: self.work.finish(store, response.SerializeToString(), abort_reason)
@@ -190,8 +217,8 @@ class SyncBlock(Block, Generic[StoreT]):
 
     def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
         """See `AsyncBlock.returned`."""
-        if isinstance(self.work.block_error, Rejected | TryLater):
-            return self._refuse(self.work.block_error)
+        if (refusal := self.work.caught_refusal()) is not None:
+            return self._refuse(refusal)
         with closing(self.store):
             return self.work.finish(self.store, response.SerializeToString(), abort_reason)
 

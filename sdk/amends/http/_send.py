@@ -20,7 +20,7 @@ from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, d
 from amends.http._writes import State, Write, Writes
 from amends.participant._dispatch.concurrency import run_sync
 from amends.participant.context import Direction, StepContext, current_step
-from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater
+from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, WiringFault
 
 if TYPE_CHECKING:
     from amends._client.effect import SagaEffect
@@ -63,7 +63,7 @@ def send(
     Raises:
         HttpRejected: The response matches `rejected`.
         TryLater: There was no connection, or the status is 429.
-        WiringFault: The URL is invalid, or the status is 401, 403 or 407.
+        WiringFault: The URL is invalid, the status is 401, 403 or 407, or an action writes in a barrier's transaction.
         HttpOutcomeUnknownError: Anything else happened, or the request failed after another write of this step.
         NotInStep: No step is running, and `effect` is not given.
         TypeError: An argument has the wrong type. Nothing was sent.
@@ -104,6 +104,10 @@ class _StepScope:
                 writes = step.state.writes = Writes()
         self.writes = writes
 
+    @property
+    def forbids_writes(self) -> bool:
+        return self._step.state.forbids_remote_writes
+
     def remaining_s(self) -> float | None:
         if self._step.state.answered:
             raise NotInStep(f"the handler of step {self._step.step!r} has returned, so it cannot send a request")
@@ -124,6 +128,8 @@ class _StepScope:
 
 class _EffectScope:
     """The block of a client-driven effect. Nothing retries it, so a request that did not run rejects it."""
+
+    forbids_writes = False
 
     def __init__(self, effect: SagaEffect[Any]) -> None:
         self._effect, self.direction, self.key_uuid = effect, Direction.ACTION, effect.key_uuid
@@ -185,6 +191,11 @@ class _Call:
         timeout_s = self._scope.remaining_s()
         if self._url is None:
             return invalid_url(self._method)
+        if self._write is not None and self._scope.forbids_writes:
+            return WiringFault(
+                f"{self._what} was not sent, because a barrier's transaction cannot roll it back: use barrier.effect "
+                "or amends.django.effect, give it its own step, or pass read_only=True if it changes nothing"
+            )
         if timeout_s is not None and timeout_s <= 0:
             return TryLater(f"{self._what} was not sent: the step's deadline has passed")
         if self._key_may_expire(timeout_s):

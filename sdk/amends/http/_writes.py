@@ -64,15 +64,16 @@ class Writes:
             self._latest_by_key[write.key] = write
             self._writes.append(write)
 
+    def first_sent(self) -> str | None:
+        """See `RemoteWrites`."""
+        return next((each.what for each in self._writes if each.state is not State.NOT_DONE), None)
+
     def doubt(self, refusal: NotDone) -> HttpOutcomeUnknownError | None:
         """Return the error that replaces a refusal, if any write may have had an effect."""
-        write = next((each for each in self._writes if each.state is not State.NOT_DONE), None)
-        if write is None:
+        if (sent := self.first_sent()) is None:
             return None
         response = refusal.response if isinstance(refusal, HttpRejected) else None
-        return HttpOutcomeUnknownError(
-            f"{refusal}; the outcome is unknown, because the step sent {write.what}", response
-        )
+        return HttpOutcomeUnknownError(f"{refusal}; the outcome is unknown, because the step sent {sent}", response)
 
     def review(self, error: BaseException | None) -> BaseException | None:
         """See `RemoteWrites`. Only the handler's own sealed rejection overrides a write."""

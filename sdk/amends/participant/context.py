@@ -107,6 +107,9 @@ class RemoteWrites(Protocol):
     def review(self, error: BaseException | None) -> BaseException | None:
         """Return the exception that ends the call, given the handler's own. None means that it returned."""
 
+    def first_sent(self) -> str | None:
+        """Name the first request that may have had an effect, if any."""
+
 
 class CallState:
     """The mutable state of a call."""
@@ -119,6 +122,7 @@ class CallState:
     stored_action: StoredAction | None = None
     action_reader: ActionReader | None = None  # set by a barrier
     restarts_with_action: bool = False  # a barrier that finds the action's response must exit the handler
+    forbids_remote_writes: bool = False  # a rollback of the barrier's transaction would hide them
     marks_attached: bool = False
     thread_id: int | None = None  # of a sync handler
     writes: RemoteWrites | None = None
