@@ -64,7 +64,7 @@ class Service:
         if not re.fullmatch(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+", str(name), re.ASCII):
             raise DefinitionError(f'invalid service name {name!r}: write "package.Service", such as "travel.Hotels"')
         check_type(f"{name}: guarantee", guarantee, Guarantee)
-        self.name = name
+        self.name, self.guarantee = name, guarantee
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
         self._rpcs: set[str] = set()
         self._options = annotations_pb2.StepOptions()

@@ -1,11 +1,11 @@
 """After a lost reply, a function step's compensation gets the response that the barrier stored (S4)."""
 
 import uuid
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from functools import partial
+from functools import partial, wraps
 from types import SimpleNamespace
 
 import grpc
@@ -16,7 +16,7 @@ from sqlalchemy import NullPool, create_engine, event
 from sqlalchemy.orm import sessionmaker
 
 import amends.django
-from amends import Compensated, Guarantee, ParticipantServer, Saga, Service, barrier
+from amends import Compensated, Guarantee, ParticipantServer, Rejected, Saga, Service, barrier
 from amends._definition.payloads import to_message
 from amends.participant._dispatch import functions, stored_responses
 from amends.testing import Rehearsal, run
@@ -187,3 +187,98 @@ def test_a_saga_undoes_the_values_that_the_action_saw(sqlite_url, monkeypatch, r
 
     run(main)
     assert repr(undone) == repr(done) != "[]"
+
+
+DATABASE = SimpleNamespace(sessions=None)
+
+
+@contextmanager
+def unit_of_work():
+    with barrier.transaction(DATABASE.sessions):
+        yield
+
+
+def in_helper(work):
+    with unit_of_work():
+        work()
+
+
+def decorated(function):
+    @wraps(function)
+    def wrapper(work):
+        import amends.barrier
+
+        with amends.barrier.transaction(DATABASE.sessions):
+            function(work)
+
+    return wrapper
+
+
+@decorated
+def in_decorator(work):
+    work()
+
+
+class Repository:
+    def run(self, work):
+        in_helper(work)
+
+
+@pytest.mark.parametrize(
+    ("run_guarded", "guarantee"),
+    [
+        (in_helper, None),
+        (in_decorator, None),
+        (Repository().run, None),
+        (partial(in_helper), None),
+        (partial(lambda registry, work: registry["run"](work), {"run": in_helper}), Guarantee.BARRIER),
+    ],
+    ids=["helper", "decorator", "method", "partial", "only declared"],
+)
+@pytest.mark.parametrize("style", ["returns", "not found", "unguarded"])
+async def test_none_is_no_reason_to_skip_the_undo_after_a_restart(sqlite_url, run_guarded, guarantee, style):
+    DATABASE.sessions = sessionmaker(create_engine(sqlite_url, poolclass=NullPool))
+    service, undone = Service(f"stored.Helped{guarantee is None}", guarantee=guarantee), []
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        run_guarded(list)
+        return Held(1)
+
+    def release(request: Seat, held: Held | None) -> None:
+        if held is None and style == "not found":
+            raise Rejected("no such seat", code=grpc.StatusCode.NOT_FOUND)
+        if held is None:
+            return
+        run_guarded(lambda: undone.append(held))
+
+    def release_unguarded(request: Seat, held: Held | None) -> None:
+        if held:
+            undone.append(held)
+
+    hold.compensate(release_unguarded if style == "unguarded" else release)
+    async with process(service, Seat("a")) as first:
+        assert await first("action") == "OK"
+        async with process(service, Seat("a")) as restarted:
+            assert "without opening its barrier" in await restarted("compensation")
+        assert await first("compensation") == "OK"
+    assert undone == [Held(1)]
+
+
+async def test_a_compensation_that_ignores_the_response_needs_no_barrier(sqlite_url):
+    DATABASE.sessions = sessionmaker(create_engine(sqlite_url, poolclass=NullPool))
+    service, undone = Service("stored.ByRequest"), []
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        with unit_of_work():
+            return Held(1)
+
+    @hold.compensate
+    def release(request: Seat, _: Held | None) -> None:
+        undone.append(request)
+
+    for direction in ("action", "compensation"):
+        async with process(service, Seat("a")) as call:
+            assert await call(direction) == "OK"
+    assert undone == [Seat("a")]

@@ -1,4 +1,4 @@
-"""Reads the bytecode of default factories and validators, to learn what they do without running them.
+"""Reads the bytecode of default factories, validators and handlers, to learn what they do without running them.
 
 The coordinator cannot run Python. It may store a factory's result only if every call returns the same value, and it may
 read a field that came from JSON only if no validator would have changed it. A factory counts as constant only if all
@@ -40,6 +40,7 @@ _MUTATORS = _MUTATING_FUNCTIONS | frozenset({
     "popitem", "remove", "reverse", "setdefault", "sort", "symmetric_difference_update", "update",
 })  # fmt: skip
 _MUTATING_OPCODES = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
+_IMPLICIT_METHODS = frozenset({"__init__", "__call__", "__enter__", "__aenter__"})
 _SETTERS = frozenset({"setattr", "__setattr__"})
 _DATA = (str, bytes, int, float, Decimal, UUID, date, time, timedelta, tuple, list, dict, set, frozenset, Enum, Message)
 _PURE_CALLABLES = (range, sorted, len, min, max, sum, zip, map)
@@ -211,6 +212,76 @@ def varies(function: object, owner: type = object) -> bool:
         for each in _reachable(function, (owner,), set())
         for step in _instructions(each.__code__)
     )
+
+
+def may_use(function: object, names: Mapping[str, Collection[str]]) -> bool:
+    """Return whether a function, or the application's code that it refers to, uses one of each module's `names`."""
+    targets = {id(vars(sys.modules[path]).get(name)) for path in names if path in sys.modules for name in names[path]}
+    package, seen = str(getattr(function, "__module__", "")).partition(".")[0], dict[int, object]()
+    pending = [(function, set[str]())]
+    while pending:
+        value, used = pending.pop()
+        if value is None:
+            continue
+        if id(value) in targets or id(type(value)) in targets:
+            return True
+        if type(value) is not FunctionType:
+            pending += [(each, used) for each in _members(value, {*used, *_IMPLICIT_METHODS})]
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        pending += [(each, used) for each in _wrapped_by(value)]
+        if type(value) is FunctionType and _is_in_application(value, package):
+            used = _names(list(_instructions(value.__code__)))
+            if any(_will_import(used, path) and not used.isdisjoint(names[path]) for path in names):
+                return True
+            pending += [(each, used) for each in _referred(value, used)]
+    return False
+
+
+def reads_last_argument(given: object) -> bool:
+    """Return whether a function may use its last positional argument."""
+    function = _unbound(given)
+    if function is None or not function.__code__.co_argcount:
+        return True
+    code = function.__code__
+    steps, name = list(_instructions(code)), code.co_varnames[code.co_argcount - 1]
+    return any(name in _arguments(each) for each in steps) or not _names(steps).isdisjoint({"locals", "vars"})
+
+
+def _is_in_application(function: FunctionType, package: str) -> bool:
+    is_installed = _package(function) == "amends" or function.__code__.co_filename.startswith(_LIBRARY_FOLDERS)
+    return not _is_builtin(function) and (_package(function) == package or not is_installed)
+
+
+def _will_import(names: set[str], path: str) -> bool:
+    """Return whether code with these names imports a module that is not loaded yet."""
+    return path not in sys.modules and (path in names or names.issuperset(path.split(".")))
+
+
+def _wrapped_by(value: Any) -> list[object]:
+    """Return what a decorator, a partial or a bound method calls."""
+    kind = type(cast("object", value))
+    if kind is partial:
+        return [value.func, *value.args, *value.keywords.values()]
+    if kind is MethodType:
+        return [value.__func__]
+    if kind is FunctionType:
+        return [vars(value).get("__wrapped__"), *(_lookup(value, name) for name in value.__code__.co_freevars)]
+    return [inspect.getattr_static(value, "__wrapped__", None)]
+
+
+def _referred(function: FunctionType, names: set[str]) -> list[object]:
+    """Return what the names may refer to: globals, imported modules, their attributes, and the function's class."""
+    owner = function.__globals__.get(function.__qualname__.partition(".")[0])
+    found = [*(_lookup(function, name) for name in names), *(sys.modules.get(name) for name in names)]
+    found += [owner] if issubclass(type(owner), type) else []
+    modules: set[int] = set()
+    for each in found:  # It grows as submodules are found.
+        if type(each) is ModuleType and id(each) not in modules:
+            modules.add(id(each))
+            found.extend(vars(each).get(name) for name in names)
+    return found
 
 
 def _stores(

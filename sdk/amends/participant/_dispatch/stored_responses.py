@@ -5,7 +5,8 @@ The function takes the response as an argument, but only its body names the barr
 1. If this process knows where the action's barrier is, it reads the response before it calls the function.
 2. Otherwise the function starts with None. If its barrier then finds a response, the barrier rolls back and exits the
    function, which starts again with that response.
-3. If the function returns on an unproven None without opening its barrier, the call fails, because work may remain.
+3. If the function ends on an unproven None without opening a barrier, and its step seems to use one, the call fails,
+   because work may remain.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from amends._definition.options import Guarantee
+from amends._definition.payloads.code_analysis import may_use, reads_last_argument
 from amends._payload_marks import HEADER, attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
 from amends.participant._guards import Decided
 from amends.participant.context import ActionTarget, current_step
-from amends.participant.errors import NotDone, NotInStep
+from amends.participant.errors import NotDone, NotInStep, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -40,7 +43,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("amends.participant")
 
 REMEMBERED_ACTIONS = 256
-_BARRIERS = {"amends.barrier": ("transaction", "effect"), "amends.django": ("atomic", "effect")}
+_BARRIERS = {
+    "amends.barrier": ("transaction", "effect"),
+    "amends.django": ("atomic", "effect"),
+    "amends.django._blocks": ("Atomic", "EffectBlock"),  # a decorator holds an instance
+}
 
 
 class StoredResponses:
@@ -81,39 +88,58 @@ class StoredResponses:
             state.restarts_with_action = True
             try:
                 result = await behaviour(_copy(both), context)
-            except (Decided, NotDone, Exception):
+            except (Decided, NotDone, Exception) as error:
                 if not _has_found(step):
+                    nothing_to_undo = isinstance(error, Rejected) and error.code is grpc.StatusCode.NOT_FOUND
+                    if nothing_to_undo and self._may_have_skipped(step, never_ran=never_ran):
+                        return self._fail(context)
                     raise
             else:
                 if not _has_found(step):
-                    return result if never_ran or state.guard is not None else self._unguarded(result, context)
+                    skipped = result is not None and self._may_have_skipped(step, never_ran=never_ran)
+                    return self._fail(context) if skipped else result
             state.restarts_with_action, state.writes = False, None  # This is like a new attempt.
         return await behaviour(_completed(both, step), context)
 
-    async def _read_action(self, step: StepContext) -> bool:
-        """Set the step's `stored_action` if there is one. Return whether the action has not happened and never will."""
+    async def _read_action(self, step: StepContext) -> bool | None:
+        """Set the step's `stored_action` if there is one. Return whether the action has not happened and never will.
+
+        Return None if the barrier cannot be asked.
+        """
         reader = self._readers.get(step.ledger_key_of_action) or (None if self._varies else self._latest)
         assert step.state.served is not None
         if reader is None or reader.threaded != step.state.served.threaded:
-            return False
+            return None
         try:
             return await reader.read()
         except (NotDone, Exception) as error:  # noqa: BLE001 - the function's own barrier reports what is wrong
             log.debug("cannot read the stored response of %s: %r", step.action_key, error)
-            return False
+            return None
 
-    def _unguarded(self, result: Any, context: HandlerContext) -> Any:
+    def _may_have_skipped(self, step: StepContext, *, never_ran: bool | None) -> bool:
+        """Return whether the compensation may have left work in place because it got None."""
         function = self._step.compensation_function
-        if result is None or function is None or not _mentions_barrier(function):
-            return result
+        if never_ran or step.state.guard is not None:
+            return False
+        if may_use(function, _BARRIERS):
+            return True
+        # A compensation without a barrier handles None in its own way, unless a stored response may be hidden from it.
+        if never_ran is not None or not reads_last_argument(function):
+            return False
+        if self._latest is not None or may_use(self._step.function, _BARRIERS):
+            return True
+        # The code may find its barrier at run time. A service may also implement the guarantee itself, or over HTTP.
+        is_loaded = any(path in sys.modules for path in _BARRIERS)
+        return self._step.service.guarantee is Guarantee.BARRIER and is_loaded and step.state.writes is None
+
+    def _fail(self, context: HandlerContext) -> None:
         text = (
-            f"{function.__name__} got None and returned without opening its barrier, but the action may have happened: "
-            "test the response inside the barrier's block"
+            f"the compensation of {self._step.name} got None and returned without opening its barrier, but the action "
+            "may have happened: test the response inside the barrier's block"
         )
         log.error("%s", text)
         context.set_code(grpc.StatusCode.INTERNAL)
         context.set_details(text)
-        return None
 
 
 def _around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], Coroutine[Any, Any, Any]]) -> Behaviour:
@@ -160,23 +186,3 @@ def _completed(both: Any, step: StepContext) -> Any:
     if accepted is not None:
         both.action_request.ParseFromString(accepted)
     return both
-
-
-def _mentions_barrier(function: Callable[..., object]) -> bool:
-    """Return whether a function's own code can open a barrier. One that never does handles None in its own way."""
-    inner: Any = inspect.unwrap(function)
-    try:
-        found = inspect.getclosurevars(inner)
-    except (TypeError, ValueError):
-        return False
-    values = [*found.globals.values(), *found.nonlocals.values()]
-    used = set(inner.__code__.co_names)
-    for path, names in _BARRIERS.items():
-        if (module := sys.modules.get(path)) is None:
-            continue
-        wanted = [getattr(module, name) for name in names]
-        if not used.isdisjoint(names):
-            wanted += [module, sys.modules["amends"]] if path.partition(".")[2] in used else [module]
-        if any(value is each for value in values for each in wanted):
-            return True
-    return False
