@@ -12,6 +12,7 @@ from uuid import UUID
 
 from amends._channel import AnyCredentials
 from amends._client.client import In, Out, SagaClient
+from amends._client.django_transactions import refuse_sqlite_transaction
 from amends._client.handle import SagaHandle
 from amends._client.loop_thread import CHANNELS, Runner, process_loop
 from amends._client.sync_sagas import Driven, SyncAttachedSaga, SyncOpenSaga
@@ -72,6 +73,7 @@ def _entering(
     @wraps(method)
     @contextmanager
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T]:
+        refuse_sqlite_transaction()
         loop = process_loop()
         saga = loop.call(lambda: method(self._async, *args, **kwargs))
         with loop.enter(saga):
@@ -152,6 +154,7 @@ class SyncSagaClient:
         timeout: timedelta | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
         """See `SagaClient.run`."""
+        refuse_sqlite_transaction()
         return process_loop().run(
             lambda: self._async.run(
                 saga,
@@ -192,10 +195,12 @@ class SyncSagaHandle(Generic[Out]):
 
     def wait(self, timeout: timedelta | None = None) -> Committed[Out] | Compensated | CompensationFailed:
         """See `SagaHandle.wait`."""
+        refuse_sqlite_transaction()
         return process_loop().run(lambda: self._async.wait(timeout))
 
     def result(self, timeout: timedelta | None = None) -> Out:
         """See `SagaHandle.result`."""
+        refuse_sqlite_transaction()
         return process_loop().run(lambda: self._async.result(timeout))
 
     @overload
@@ -206,6 +211,7 @@ class SyncSagaHandle(Generic[Out]):
     def step_response(self, step: str, *, timeout: timedelta | None = None) -> Any: ...
     def step_response(self, step: Any, response: Any = None, *, timeout: timedelta | None = None) -> Any:
         """See `SagaHandle.step_response`."""
+        refuse_sqlite_transaction()
         return process_loop().run(lambda: self._async.step_response(step, response, timeout=timeout))
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 import traceback
 from contextlib import asynccontextmanager, suppress
@@ -93,12 +94,7 @@ def embedded_sync(
     It has the arguments and errors of `embedded`. Call it once in each process, after any fork. The coordinator stops
     when you close the client, leave its `with` block, or the program ends.
     """
-    with suppress(RuntimeError):
-        asyncio.get_running_loop()
-        raise EmbeddedError(
-            "embedded_sync() would block the running event loop: use `async with amends.embedded(...)`, for example in "
-            "the application's lifespan, or call it through asyncio.to_thread"
-        )
+    _refuse_running_loop()
     node = _new_node(url, services, name, settings, threads, interceptors)
     loop, client = process_loop(), _Client(node)
     blocking = _SyncClient(node, client)
@@ -181,6 +177,22 @@ def _new_node(
     return Node(
         Options(url=url, services=services, name=name, settings=settings, threads=threads, interceptors=interceptors)
     )
+
+
+def _refuse_running_loop() -> None:
+    """An import may block: uvicorn imports Django's asgi.py on its loop, and Django has no lifespan handler."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith("asyncio."):
+            break
+        if frame.f_code.co_name == "<module>" and module != "__main__":
+            return
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        raise EmbeddedError(
+            "embedded_sync() would block the running event loop: use `async with amends.embedded(...)`, for example in "
+            "the application's lifespan, or call it through asyncio.to_thread"
+        )
 
 
 def _refuse_gunicorn_master() -> None:

@@ -2,11 +2,14 @@
 
 import asyncio
 import os
+import runpy
 import sys
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from django.db import transaction
 
 import amends
 from amends import EmbeddedError, InvalidDefinitionError, Saga, SagaNotFoundError
@@ -14,6 +17,7 @@ from amends._embedded import node
 from amends._embedded.sockets import NodeSockets
 from amends_coordinator.ledger.sql.sqlite.dialect import FileLock
 from tests.integration.embedded.shop import SERVICES, Order, announce, buy, files_in, notify, pay
+from tests.support.django_app import django_database, in_thread
 from tests.support.waiting import eventually
 
 
@@ -59,6 +63,32 @@ async def test_bad_settings(url, settings, advice):
 async def test_sync_form_in_a_running_loop(url):
     with pytest.raises(EmbeddedError, match=r"async with amends\.embedded"):
         amends.embedded_sync(url)
+
+
+async def test_sync_form_in_a_module_that_the_loop_imports(url, tmp_path):
+    """The asgi.py of a Django project under uvicorn."""
+    (tmp_path / "asgi.py").write_text("import amends\nclient = amends.embedded_sync(url, services=services)")
+    with runpy.run_path(str(tmp_path / "asgi.py"), {"url": url, "services": SERVICES})["client"] as client:
+        assert list(client.list()) == []
+
+
+async def test_waiting_inside_a_django_transaction_on_sqlite(url, tmp_path):
+    """The steps would wait for the transaction, which waits for them."""
+
+    def view(alias):
+        with amends.embedded_sync(url, services=SERVICES) as client:
+            handle = client.start(buy, Order())
+            waits = [handle.wait, handle.result, partial(handle.step_response, "pay"), client.open().__enter__]
+            with transaction.atomic(alias):
+                for wait in [partial(client.run, buy, Order(), saga_id="refused"), *waits]:
+                    with pytest.raises(EmbeddedError, match="start_saga"):
+                        wait()
+            assert handle.wait().saga_id == handle.saga_id
+            with pytest.raises(SagaNotFoundError):
+                client.get("refused")
+
+    async with django_database(f"sqlite:///{tmp_path}/shop.db") as alias:
+        await in_thread(partial(view, alias))
 
 
 async def test_step_without_its_service_and_second_embed(url, tmp_path):
