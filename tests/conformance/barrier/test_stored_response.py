@@ -1,8 +1,7 @@
 """After a lost reply, a function step's compensation gets the response that the barrier stored (S4)."""
 
 import uuid
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial, wraps
@@ -10,31 +9,17 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
-from google.protobuf.message_factory import GetMessageClass
 from pydantic import BaseModel, field_validator
 from sqlalchemy import NullPool, create_engine, event
 from sqlalchemy.orm import sessionmaker
 
 import amends.django
-from amends import Compensated, Guarantee, ParticipantServer, Rejected, Saga, Service, barrier
-from amends._definition.payloads import to_message
+from amends import Compensated, Guarantee, Rejected, Saga, Service, barrier
 from amends.participant._dispatch import functions, stored_responses
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_rig import django_rig_at
-from tests.support.barrier.stage import NO_COORDINATOR, Step, rig_at
-
-STEP = Step(saga_id="s-1")
-
-
-@dataclass
-class Seat:
-    seat: str
-
-
-@dataclass
-class Held:
-    number: int
-    note: str | None = None
+from tests.support.barrier.function_steps import Held, Seat, process
+from tests.support.barrier.stage import Step, rig_at
 
 
 @pytest.fixture(
@@ -86,28 +71,6 @@ def seats(case, *, early=False):
     hold_async.__name__ = "hold"
     service.step(hold if case.sync else hold_async).compensate(release if case.sync else release_async)
     return service
-
-
-@asynccontextmanager
-async def process(service, request):
-    """Serve with empty memory. Yields a function that makes the call of one direction and returns its status."""
-    message = to_message(type(request), request, "the request")
-    both = GetMessageClass(service.descriptor.methods_by_name["CompensateHold"].input_type)(action_request=message)
-    server = ParticipantServer("seats", coordinator=NO_COORDINATOR, stop_grace_s=0)
-    server.add(service)
-    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
-
-        async def call(direction, step=STEP):
-            rpc, sent = ("Hold", message) if direction == "action" else ("CompensateHold", both)
-            try:
-                await channel.unary_unary(f"/{service.name}/{rpc}")(
-                    sent.SerializeToString(), metadata=step.metadata(direction), timeout=20
-                )
-            except grpc.aio.AioRpcError as error:
-                return f"{error.code().name} {error.details()}"
-            return "OK"
-
-        yield call
 
 
 @pytest.mark.parametrize("early", [False, True])

@@ -9,12 +9,12 @@ import pytest
 import amends.django
 from amends import Guarantee, Rejected, Service, barrier, current_step
 from amends.http import send
-from tests.conformance.barrier.test_stored_response import Held, Seat, process
 from tests.integration.http_steps.api import after_work, reset
 from tests.integration.http_steps.test_requests import TLS
 from tests.integration.http_steps.test_sagas import is_gone
 from tests.support.barrier.django_rig import django_rig_at
 from tests.support.barrier.fixtures import sqlite_url
+from tests.support.barrier.function_steps import Held, Seat, process
 from tests.support.barrier.stage import Step, rig_at
 
 __all__ = ["sqlite_url"]

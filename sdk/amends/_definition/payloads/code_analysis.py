@@ -267,7 +267,8 @@ def _wrapped_by(value: Any) -> list[object]:
     if kind is MethodType:
         return [value.__func__]
     if kind is FunctionType:
-        return [vars(value).get("__wrapped__"), *(_lookup(value, name) for name in value.__code__.co_freevars)]
+        cells = (_lookup(value, name) for name in value.__code__.co_freevars)
+        return [getattr(value, "__wrapped__", None), *cells]
     return [inspect.getattr_static(value, "__wrapped__", None)]
 
 

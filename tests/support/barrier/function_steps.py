@@ -1,0 +1,46 @@
+"""Serves a function step named `hold`, and calls it as a coordinator would."""
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import grpc
+from google.protobuf.message_factory import GetMessageClass
+
+from amends import ParticipantServer
+from amends._definition.payloads import to_message
+from tests.support.barrier.stage import NO_COORDINATOR, Step
+
+STEP = Step(saga_id="s-1")
+
+
+@dataclass
+class Seat:
+    seat: str
+
+
+@dataclass
+class Held:
+    number: int
+    note: str | None = None
+
+
+@asynccontextmanager
+async def process(service, request):
+    """Serve with empty memory. Yields a function that makes the call of one direction and returns its status."""
+    message = to_message(type(request), request, "the request")
+    both = GetMessageClass(service.descriptor.methods_by_name["CompensateHold"].input_type)(action_request=message)
+    server = ParticipantServer("seats", coordinator=NO_COORDINATOR, stop_grace_s=0)
+    server.add(service)
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+
+        async def call(direction, step=STEP):
+            rpc, sent = ("Hold", message) if direction == "action" else ("CompensateHold", both)
+            try:
+                await channel.unary_unary(f"/{service.name}/{rpc}")(
+                    sent.SerializeToString(), metadata=step.metadata(direction), timeout=20
+                )
+            except grpc.aio.AioRpcError as error:
+                return f"{error.code().name} {error.details()}"
+            return "OK"
+
+        yield call
