@@ -77,7 +77,7 @@ def may_replace_default(principal: Principal, owner: str, plan: Plan) -> bool:
     """Whether an initiator may replace a default version: its own, or another initiator's that it could register."""
     if owner in (principal.name, OPERATOR):
         return owner == principal.name
-    return has_calls(principal) and all(principal.is_granted("calls", service) for service in _services(plan))
+    return all(principal.is_granted("calls", service) for service in _services(plan))
 
 
 def has_calls(principal: Principal) -> bool:

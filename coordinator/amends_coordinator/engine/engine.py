@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 QUOTA_FRACTION = 0.5
-"""The fraction of `max_running_sagas` that one participant's sagas may use."""
+"""The fraction of `max_running_sagas` that one participant's sagas may use on an otherwise empty node."""
 
 
 class Engine:

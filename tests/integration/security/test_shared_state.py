@@ -210,3 +210,15 @@ async def test_saga_ids_grant_reserves_ids(site):
         await teams["b"].open("b-open", "b-1")
         await teams["b"].open("b-open", "unreserved")
         await teams["operator"].start("a-wait", empty, saga_id="b-2")
+
+
+async def test_initiator_without_calls_can_change_a_definition_that_only_waits(site):
+    """After an upgrade the default has no owner. Here it has another, as when JWT subjects share a grant."""
+    async with two_teams(site) as teams:
+        await teams["b"].register(waiting_definition("b-wait"))
+        changed = waiting_definition("b-wait")
+        changed.timeout.seconds = 2
+        version = (await teams["by-name"].register(changed)).version
+        assert await teams["b"].default_version("b-wait") == version
+        await teams["operator"].register(waiting_definition("b-wait"), make_default=True)
+        assert "an operator chose" in await refusal(teams["by-name"].register(changed))

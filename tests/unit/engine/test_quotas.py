@@ -289,3 +289,22 @@ def test_backlog_stays_set_for_a_saga_queued_during_a_claim() -> None:
     assert room.is_backlogged("bank"), "one came since"
     room.claimed(room.room(is_served=lambda _: False), {}, complete=True)
     assert not room.is_backlogged("bank")
+
+
+@pytest.mark.parametrize("slow", [("a1", "a2"), ("a1", "a2", "a3")])
+async def test_several_hung_participants_leave_room_for_the_others(slow: tuple[str, ...]) -> None:
+    """L2."""
+    gate = Gate(*slow)
+    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as stage:
+        for name in slow:
+            for number in range(ROOM):
+                await start(stage, f"{name}-{number}", name)
+        assert stage.running_sagas < ROOM
+        for number in range(ROOM):
+            await start(stage, f"quick-{number}", "quick")
+        for number in range(ROOM):
+            assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+        gate.open.set()
+        for name in slow:
+            for number in range(ROOM):
+                assert (await stage.end(f"{name}-{number}")).saga.state is SagaState.COMMITTED

@@ -1,8 +1,9 @@
 """Per-participant quotas on the sagas held in memory.
 
-A loaded saga holds a slot at the participant of each pending call. One participant may use half of the node's capacity,
-so a slow or hung one leaves the rest to the others. A saga that finds a quota full makes no call. It waits in the
-ledger and is claimed in order when slots are free. A saga in backoff unloads at once if others need its slot.
+A loaded saga holds a slot at the participant of each pending call. One participant may use half of the capacity that
+the other participants' sagas leave, so even several slow or hung ones leave room for the rest. A saga that finds a
+quota full makes no call. It waits in the ledger and is claimed in order when slots are free. A saga in backoff unloads
+at once if others need its slot.
 
 A quota also limits the size of its sagas, to twice the room that is left in their pool (see `memory`). One slow
 participant thus leaves a third of a pool to the others, and a second one a third of that. Large sagas have a quota of
@@ -109,7 +110,11 @@ class Quota:
 
 
 class Quotas:
-    """The quotas of all participants. `on_slots_freed` is called when a claim for waiting sagas is worthwhile."""
+    """The quotas of all participants. `on_slots_freed` is called when a claim for waiting sagas is worthwhile.
+
+    Attributes:
+        saga_count: The sagas that hold at least one slot. Each `QuotaReservation` counts its own.
+    """
 
     def __init__(self, limit: int, clock: Clock, memory: MemoryBudget, *, on_slots_freed: Callable[[], None]) -> None:
         self._clock = clock
@@ -118,6 +123,7 @@ class Quotas:
         self._on_slots_freed = on_slots_freed
         self._quotas: dict[str, Quota] = {}
         self._generation = 0
+        self.saga_count = 0
 
     def _quota(self, name: str) -> Quota:
         quota = self._quotas.get(name)
@@ -193,8 +199,13 @@ class Quotas:
             quota.throttle = min(PROBE_LIMIT, self._normal_limit)
 
     def _limit(self, quota: Quota) -> int:
-        limit = quota.throttle or self._normal_limit
+        share = self._share(quota.held)
+        limit = min(share, quota.throttle or share)
         return min(limit, quota.held) if quota.exceeds_memory else limit
+
+    def _share(self, held: int) -> int:
+        """Return the limit of a quota with `held` slots. It is half of the node, so two other sagas lower it by one."""
+        return max(1, self._normal_limit - max(0, self.saga_count - held) // 2)
 
     def room(self, *, is_served: Callable[[str], bool]) -> ClaimSlots:
         """Return the free slots for a claim.
@@ -209,7 +220,7 @@ class Quotas:
                 quota.unanswered = quota.throttle = 0
             free = left[quota_queue(name)] = max(0, self._limit(quota) - quota.held)
             left[quota_queue(name + SECOND_QUEUE)] = sys.maxsize if self._silent_us(quota) >= SILENT_AFTER_US else free
-        return ClaimSlots(ClaimQuota(each=self._normal_limit, left=left), self._generation)
+        return ClaimSlots(ClaimQuota(each=self._share(0), left=left), self._generation)
 
     def claimed(self, room: ClaimSlots, taken: dict[WaitReason, int], *, complete: bool) -> None:
         """Update the backlog flags after a claim.
@@ -273,6 +284,7 @@ class QuotaReservation:
         if names == self.names and fits:
             return
         kept = [name for name in self._held if name in names] if fits else []
+        self._quotas.saga_count -= bool(self._held) and not kept
         for name in self._held:
             if name not in kept:
                 self._quotas.release(name + self._suffix, self._size_bytes)
@@ -282,6 +294,7 @@ class QuotaReservation:
         denied: list[str] = []
         for name in names:
             (held if name in kept or self._quotas.acquire(name + suffix, self._size_bytes) else denied).append(name)
+        self._quotas.saga_count += bool(held) and not kept
         self.names, self._held, self.denied = names, tuple(held), tuple(denied)
 
     def admits(self, name: str) -> bool:
@@ -290,6 +303,7 @@ class QuotaReservation:
             return True
         if not self._quotas.acquire(name + self._suffix, self._size_bytes):
             return False
+        self._quotas.saga_count += not self._held
         self._held += (name,)
         self.denied = tuple(each for each in self.denied if each != name)
         return True
