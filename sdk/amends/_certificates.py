@@ -22,7 +22,7 @@ _VERSION_TAG, _EXTENSIONS_TAG, _UTC_TIME_TAG = 0xA0, 0xA3, 0x17
 _EC_KEY = "2a8648ce3d0201"
 _USABLE_KEYS = {"2a864886f70d010101": "RSA", "2a8648ce3d030107": "P-256", "2b81040022": "P-384"}
 _OTHER_KEYS = {"2b6570": "Ed25519", "2b6571": "Ed448", "2b81040023": "P-521", "2a864886f70d01010a": "RSA-PSS"}
-_EXTENDED_KEY_USAGE, _SERVER_AUTH = "551d25", "2b06010505070301"
+_EXTENDED_KEY_USAGE, _SERVER_AUTH, _CLIENT_AUTH = "551d25", "2b06010505070301", "2b06010505070302"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +34,7 @@ class Certificate:
     key_type: str
     self_issued: bool
     allows_server: bool
+    allows_client: bool
 
     def date_problem(self) -> str:
         if time.time() < self.not_before_s:
@@ -76,6 +77,17 @@ def key_pair_problem(cert_file: str | Path, key_file: str | Path, chain: bytes, 
     # Peers have their own copy of a root, and can bypass an expired cross-signature further up the chain.
     problems = [issuer.date_problem() for issuer in certificates[1:2] if not issuer.self_issued]
     return f"the intermediate certificate {problems[0]}" if any(problems) else ""
+
+
+def client_renewal_problem(in_use: bytes, renewal: bytes) -> str:
+    """Say why a renewal must not replace a client's certificate, or return an empty string.
+
+    A server that asks for no certificate accepts any, so only the loss of a working one is a fault.
+    """
+    works = any(leaf.allows_client and not leaf.date_problem() for leaf in read_certificates(in_use)[:1])
+    if works and not all(leaf.allows_client for leaf in read_certificates(renewal)[:1]):
+        return "the renewed certificate's extended key usage does not allow client authentication"
+    return ""
 
 
 @lru_cache(maxsize=32)
@@ -138,6 +150,7 @@ def _certificate(der: bytes) -> Certificate:
         key_type=algorithm[1] if algorithm[0] == _EC_KEY else algorithm[0],
         self_issued=issuer == subject,
         allows_server=all(_SERVER_AUTH in (name.hex() for _, name in _elements(each)) for each in usages),
+        allows_client=all(_CLIENT_AUTH in (name.hex() for _, name in _elements(each)) for each in usages),
     )
 
 

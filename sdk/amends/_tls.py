@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import grpc
 
-from amends._certificates import ca_problem, key_pair_problem
+from amends._certificates import ca_problem, client_renewal_problem, key_pair_problem
 from amends.errors import CredentialsError as CredentialsError  # noqa: PLC0414 - exported for the coordinator
 
 T = TypeVar("T")
@@ -38,14 +38,17 @@ class WatchedFiles(Generic[T]):
 
     `parse` receives each file's content, which is empty for an empty path. If the first load fails, the constructor
     raises `CredentialsError`. A later failure is logged and the last valid value stays, because a rotation replaces a
-    certificate and its key one after the other.
+    certificate and its key one after the other. `check_renewal` receives the value in use and its successor, and may
+    refuse it with the same error.
 
     Attributes:
         last_error: Why the files were refused at the last check, or empty.
     """
 
-    def __init__(self, paths: Sequence[str], parse: Callable[..., T]) -> None:
-        self._paths, self._parse = paths, parse
+    def __init__(
+        self, paths: Sequence[str], parse: Callable[..., T], check_renewal: Callable[[T, T], None] | None = None
+    ) -> None:
+        self._paths, self._parse, self._check_renewal = paths, parse, check_renewal
         self._lock = threading.Lock()
         self._contents = self._read()
         self._value = parse(*self._contents)
@@ -70,6 +73,8 @@ class WatchedFiles(Generic[T]):
     def _reload(self) -> None:
         if (contents := self._read()) != self._contents:
             value = self._parse(*contents)
+            if self._check_renewal is not None:
+                self._check_renewal(self._value, value)
             if self._read() == contents:  # OpenSSL validates by path, so it may have seen newer files
                 self._contents, self._value = contents, value
 
@@ -112,7 +117,11 @@ def watch_tls(ca_file: str, cert_file: str, key_file: str, *, server: bool = Fal
             raise CredentialsError(f"cannot use {cert_file} and {key_file}: {problem}")
         return TlsMaterial(ca, chain, key)
 
-    return WatchedFiles((ca_file, cert_file, key_file), parse)
+    def check_renewal(in_use: TlsMaterial, renewal: TlsMaterial) -> None:
+        if problem := client_renewal_problem(in_use.chain, renewal.chain):
+            raise CredentialsError(f"cannot use {cert_file} and {key_file}: {problem}")
+
+    return WatchedFiles((ca_file, cert_file, key_file), parse, None if server else check_renewal)
 
 
 def server_credentials(files: WatchedFiles[TlsMaterial]) -> grpc.ServerCredentials:

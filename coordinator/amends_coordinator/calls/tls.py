@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from amends._certificates import ca_problem, key_pair_problem
+from amends._certificates import ca_problem, client_renewal_problem, key_pair_problem
 from amends._tls import TOKEN_LIMIT_BYTES, as_utf8, log
 from amends_coordinator.ports.connections import SECRET_NAME
 
@@ -138,6 +138,8 @@ class Secrets:
             contents = tuple(self.content(name) if name else b"" for name in names)
             if accepted is None or contents != accepted.contents:
                 check_files(tls, self)
+                if accepted is not None and (problem := client_renewal_problem(accepted.contents[1], contents[1])):
+                    raise SecretError(f"cannot use {tls.client_certificate_file} in the secrets directory: {problem}")
                 # OpenSSL validates by path, so it may have seen newer files than the cache holds.
                 if contents != tuple(self.content(name, fresh=True) if name else b"" for name in names):
                     return self.tls_files(tls)

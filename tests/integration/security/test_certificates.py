@@ -187,3 +187,22 @@ async def test_failed_connection_names_its_tls_cause(site, fault, caplog):
                 handle = await client.start(store, INPUT)
                 while not any(fault in intent.last_error for intent in (await handle.get()).intents):
                     await pause()
+
+
+async def test_renewal_without_client_authentication_does_not_replace_a_client_certificate(site, caplog, monkeypatch):
+    monkeypatch.setattr("amends_coordinator.calls.tls.CACHE_TTL_S", 0)
+    tls = TlsOptions(ca_file="ca.pem", client_certificate_file="client.pem", client_key_file="client.key")
+    write(site, "client", site.authority.cert_pem.bytes(), *issue(site))
+    credentials, secrets = site.credentials("shop"), Secrets(str(site.folder))
+    working, renewal = secrets.tls_files(tls), issue(site, days=(-1, 3), usage=x509.ExtendedKeyUsageOID.SERVER_AUTH)
+    async with site.coordinator(), site.participant():
+        for name in ("coordinator", "vault", "client"):
+            write(site, name, site.authority.cert_pem.bytes(), *renewal)
+        async with SagaClient(site.address, credentials=credentials) as client:
+            assert isinstance(await client.run(store, INPUT, timeout=timedelta(seconds=10)), Committed)
+    assert secrets.tls_files(tls) == working
+    assert "does not allow client authentication" in caplog.text
+    # A peer may ask for no certificate, so the files are accepted at startup and after the old certificate expires.
+    assert site.credentials().tls_material(local=True).chain == renewal[0]
+    monkeypatch.setattr("time.time", lambda: read_certificates(renewal[0])[0].not_after_s)
+    assert credentials.tls_material(local=True).chain == secrets.tls_files(tls)[1] == renewal[0]
