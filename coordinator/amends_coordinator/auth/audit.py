@@ -39,7 +39,12 @@ def _entry(verb: str, actor: str, now: Instant, saga_id: str | None, details: di
 
 
 class AuditLog:
-    """The audit log of one node. `seen` holds the principals and sagas whose results need no further entry."""
+    """The audit log of one node.
+
+    Attributes:
+        seen: The principals and sagas whose results need no further entry. False if the principal started the saga,
+            so that none was written.
+    """
 
     def __init__(self, ledger: Ledger, clock: Clock) -> None:
         self.ledger, self.clock = ledger, clock
@@ -63,9 +68,17 @@ class CallAudit(NamedTuple):
 
     async def results(self, saga_id: str, *, is_own: bool) -> None:
         """Record access to a saga's unmasked results. A client polls and adds many steps, so a node records it once."""
-        if not (is_own or self.log.seen.get((self.actor, saga_id))):
+        if (self.actor, saga_id) not in self.log.seen:
+            if is_own:
+                self.log.seen[self.actor, saga_id] = False
+            else:
+                await self.step_results(saga_id)
+
+    async def step_results(self, saga_id: str) -> None:
+        """Like `results`, for responses to which even the saga's initiator has no right."""
+        if not self.log.seen.get((self.actor, saga_id)):
             await self._write(saga_id, {"disclosed": "results"})
-        self.log.seen[self.actor, saga_id] = True
+            self.log.seen[self.actor, saga_id] = True
 
     async def _write(self, saga_id: str, details: dict[str, object]) -> None:
         await self.log.ledger.put_audit(_entry(self.verb, self.actor, self.log.clock.now(), saga_id, details))

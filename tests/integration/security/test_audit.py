@@ -12,7 +12,20 @@ from amends.v1 import saga_service_pb2 as pb
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, RegisterParticipantRequest
 from amends_coordinator.auth.policy import POLICIES, WITHOUT_PAYLOADS
 from amends_coordinator.definitions.protobuf.descriptors import reachable_types
-from tests.support.teams import PAY, b_definition, b_files, definition, order, step, two_teams, waiting_definition
+from tests.support.definitions.protos import compile_protos
+from tests.support.teams import (
+    B_PROTO,
+    CARD,
+    COMMON,
+    PAY,
+    b_definition,
+    b_files,
+    definition,
+    order,
+    step,
+    two_teams,
+    waiting_definition,
+)
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.security
@@ -132,3 +145,31 @@ async def test_every_disclosure_records_its_principal(site):
         log = [each for each in await teams["viewer"].audit_log() if "redacted fields" in each.details_json]
         assert [(each.verb, each.actor) for each in log] == [(name, "operator") for name in (*revealed, "GetSaga")]
         assert log[-1].saga_id == "b-WaitSaga"
+
+
+async def test_step_response_of_an_operators_own_saga_is_a_disclosure(site):
+    """Starting a saga entitles a caller to its output. Only the operator role gives it the steps' marked fields."""
+    async with two_teams(site) as teams:
+        await teams.announce_b()
+        await teams["b"].register(b_definition())
+        await teams["operator"].start("b-order", order(), saga_id="b-1", wait_s=20)
+        for principal in ("b", "operator", "operator"):
+            found = await teams[principal].sagas.WaitSaga(pb.WaitSagaRequest(saga_id="b-1", step="charge"))
+            assert CARD.encode() in found.step.response.value
+        log = await teams["viewer"].audit_log()
+    assert [(each.verb, each.actor) for each in log if each.saga_id] == [("WaitSaga", "operator")]
+
+
+async def test_renewals_during_a_deployment_are_not_recorded(site):
+    files = compile_protos(common=COMMON, b=B_PROTO + "service Bill { rpc Send(Order) returns (Order); }")
+    async with two_teams(site) as teams:
+        for descriptors in (files, None, None):
+            for instance_id, services in (("old", [PAY]), ("new", [PAY, "b.v1.Bill"])):
+                instance = {"instance_id": instance_id, "address": teams.b_server.address}
+                await teams["b"].registry.RegisterParticipant(
+                    RegisterParticipantRequest(
+                        name="b-pay", services=services, descriptors=descriptors, instance=instance
+                    )
+                )
+        log = await teams["viewer"].audit_log()
+    assert [json.loads(each.details_json)["instance_id"] for each in log] == ["old", "new"]

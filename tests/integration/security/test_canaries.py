@@ -16,7 +16,7 @@ from tests.support.processes import free_port, spawn_async
 from tests.support.security import CARD, INPUT, LITERAL, RECEIPT, SERVICE, Store, as_environment, store
 from tests.support.telemetry.receiver import receiver
 from tests.support.waiting import eventually
-from vault.v1.vault_pb2 import StoreRequest
+from vault.v1.vault_pb2 import StoreRequest, StoreResponse
 
 pytestmark = pytest.mark.security
 
@@ -87,6 +87,15 @@ async def test_step_response_is_whole_or_refused(site):
                 else:
                     with pytest.raises(PermissionDeniedError):
                         await response
+
+
+async def test_step_response_of_a_client_driven_saga_is_whole_or_refused(secured):
+    async with secured.participant(), secured.client("shop") as client, secured.client("viewer") as viewer:
+        async with client.open("c1", name="store") as saga:
+            await saga.commit(pivot=saga.defer("store", Store, INPUT))
+        assert (await client.handle("store", "c1").step_response("store", StoreResponse)).receipt == RECEIPT
+        with pytest.raises(PermissionDeniedError):
+            await viewer.handle("store", "c1").step_response("store", StoreResponse)
 
 
 async def test_commit_returns_the_whole_pivot_response(secured):

@@ -151,8 +151,10 @@ class Registry:
                 barrier_methods=self._own_barrier_methods(announcement),
             )
             await self._remove_expired(now)
-            is_renewal = self._is_renewal(participant, instance)
-            if self._ledger.shared or not is_renewal or self._is_half_expired(instance, now):
+            is_unchanged = self._has_participant(participant) and self._has_instance(instance)
+            # Instances of two versions overwrite each other's services in the participant's row with each renewal.
+            is_renewal = is_unchanged or (announcement.descriptors is None and self._has_instance(instance))
+            if self._ledger.shared or not is_unchanged or self._is_half_expired(instance, now):
                 await self._ledger.put_participant(participant, instance, None if is_renewal else audit)
                 self._stored_lease_ends[instance.participant, instance.instance_id] = instance.lease_end_time
             self._known.put(participant)
@@ -332,12 +334,14 @@ class Registry:
         if contradictions := conflicts(others, participant_symbols(schema)):
             raise DescriptorConflictError(contradictions)
 
-    def _is_renewal(self, participant: ParticipantRow, instance: InstanceRow) -> bool:
-        """Return whether only the lease changed."""
+    def _has_participant(self, participant: ParticipantRow) -> bool:
+        """Return whether at most the time of the last update changed."""
         known = self._known.get(participant.name)
-        if known is None or replace(known, updated_time=participant.updated_time) != participant:
-            return False
-        before = self._known.instance(participant.name, instance.instance_id)
+        return known is not None and replace(known, updated_time=participant.updated_time) == participant
+
+    def _has_instance(self, instance: InstanceRow) -> bool:
+        """Return whether at most the lease changed."""
+        before = self._known.instance(instance.participant, instance.instance_id)
         return before is not None and replace(before, lease_end_time=instance.lease_end_time) == instance
 
     def _is_half_expired(self, instance: InstanceRow, now: Instant) -> bool:

@@ -11,7 +11,6 @@ from cachetools import LRUCache
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
-from amends_coordinator.auth.principals import Role
 from amends_coordinator.auth.redaction import may_be_masked
 from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.plan import ForEachPlan
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
 
     from amends.v1.saga_pb2 import Intent as IntentMessage
     from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.tracing import Sampling
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.grpc_api.handlers import Context
@@ -161,8 +161,8 @@ class SagaReader:
             action = whole.saga.intent(step, ACTION) if whole else None
         if action is None:
             return
-        if action.response is not None and stored.saga.client is None:
-            _require_whole_response(stored.saga.plan.by_name[step].action.method, definition, step)
+        if action.response is not None:
+            await _authorize_whole_response(stored.saga, definition, step)
         message.CopyFrom(lean_intent_message(stored, action, definition, self._ledger_name))
 
     async def WatchSaga(self, request: pb.WatchSagaRequest, context: Context) -> AsyncGenerator[bytes]:
@@ -244,19 +244,25 @@ class SagaReader:
         return client_limit_bytes(context, self._unstated_limit_bytes)
 
 
-def _require_whole_response(method: str, definition: CompiledDefinition, step: StepName) -> None:
+async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, step: StepName) -> None:
     """A masked response would reach a program as a wrong value, so a caller that may not see it gets an error."""
-    caller, schema = current_caller.get(), definition.schema_of(step)
-    if caller.principal is None or not caller.masked or Role.OPERATOR in caller.principal.roles:
+    caller = current_caller.get()
+    if (principal := caller.principal) is None or not caller.masked:
         return
-    may_call = bool(method) and caller.principal.is_granted("calls", method.partition("/")[0])
-    if not (may_call and caller.receives_results_of(definition.name)) and may_be_masked(
-        definition.response_type(step, ACTION), schema
-    ):
+    if principal.is_granted("definitions", saga.plan.name):
+        if saga.client is not None:  # it may drive the saga, which returns the same response
+            return
+        method = saga.plan.by_name[step].action.method
+        if method and principal.is_granted("calls", method.partition("/")[0]):
+            return
+    if not may_be_masked(definition.response_type(step, ACTION), definition.schema_of(step)):
+        return
+    if not (principal.is_operator and caller.audit):
         raise PermissionDeniedError(
-            f"the response of step {step} can hold redacted fields; {caller.principal.name} must be an operator, or "
+            f"the response of step {step} can hold redacted fields; {principal.name} must be an operator, or "
             "an initiator that may call the step's service"
         )
+    await caller.audit.step_results(saga.id)
 
 
 def _step_bytes(stored: StoredSaga, step: StepName | None) -> int:
