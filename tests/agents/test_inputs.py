@@ -13,7 +13,7 @@ from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.sessions.base_session_service import GetSessionConfig
 from google.adk.tools import AgentTool
 from google.adk.tools.base_toolset import BaseToolset
-from pydantic import BaseModel, Field, PlainSerializer, field_serializer
+from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, field_serializer
 
 from amends.adk import saga_stage, saga_tool
 from amends.adk._values import to_json
@@ -313,6 +313,27 @@ def test_every_way_to_mark_a_secret_hides_it():
     assert to_json(Marked("hush", "hush", "hush")) == {}
     assert to_json(Masked()) == {"c": "shown", "card": "****", "pin": "####", "count": 7}
     assert to_json(Masked(), sensitive=True)["card"] == "hush"
+
+
+@rehearsed
+async def test_error_event_does_not_put_a_secret_in_the_abort_reason(chat):
+    class Failing(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            yield Event(author=self.name, error_code="ValueError", error_message="cannot use token-a")
+
+    await chat.start(chat.sequence(holding("a"), Failing(name="failing")))
+    saga = await chat.process.client.get(chat.state["saga_id"])
+    assert saga.failure.message.endswith("failing failed: cannot use ***")
+
+
+@rehearsed
+async def test_validation_error_does_not_quote_a_secret(chat):
+    class Checked(BaseModel):
+        token: Annotated[str, AfterValidator(lambda token: int(token.upper()))]
+
+    stage = saga_stage(work, request=lambda state: Checked(token=state["a"]["token"]))
+    _, reason = await chat.start(chat.sequence(holding("a"), stage))
+    assert ("ValidationError: token" in reason, "token-" in str(chat.state).lower()) == (True, False)
 
 
 @pytest.mark.parametrize("reader", ["stage", "then", "after_commit"])

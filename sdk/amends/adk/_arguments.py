@@ -14,7 +14,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import codec_of, from_message, message_class, to_message
-from amends._definition.payloads.pydantic_classes import without_input
+from amends._definition.payloads.pydantic_classes import reads_others, without_input
 from amends._definition.payloads.validator_errors import HIDDEN, without_values
 from amends._payload_rules import holds_marked
 from amends.adk._messages import Json, message_schema
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from pydantic_core import core_schema
 
 _FENCE = re.compile(r"\s*```\w*\s(.*)```\s*", re.DOTALL)
+_PARSE_ERROR = re.compile(r"Failed to parse (\w+) field|(\w+).*?: Failed to parse", re.DOTALL)
+"""Finds the request's field in protobuf's error. `prepared` puts the path of a nested message first."""
 
 
 class InvalidInputError(AmendsError):
@@ -67,12 +69,12 @@ class Arguments:
             raise InvalidInputError(self._describe(error)) from None
 
     def _sensitive_fields(self) -> set[str]:
-        """Return every name that JSON may use for a field that holds a marked value."""
+        """Return every name that JSON may use for a field that holds a marked value, or whose validator reads one."""
         fields, codec = descriptor_of(self.message).fields, codec_of(self._request)
         names = {each.name for each in fields if holds_marked(each)}
-        aliases = (
-            alias for each in (codec.kind.fields if codec else ()) if each.name in names for alias in each.aliases
-        )
+        declared = codec.kind.fields if codec and names else ()
+        names |= {each.name for each in declared if any(map(reads_others, each.functions))}
+        aliases = (alias for each in declared if each.name in names for alias in each.aliases)
         return {*names, *aliases, *(each.json_name for each in fields if each.name in names)}
 
     def _describe(self, error: Exception) -> str:
@@ -80,8 +82,9 @@ class Arguments:
         sensitive = self._sensitive_fields()
         if sensitive and isinstance(error, TypeError):
             return without_values(error)
-        found = re.search(r"Failed to parse (\w+) field", str(error))
-        return f"{found[1]}: invalid value ({HIDDEN})" if found and found[1] in sensitive else str(error)
+        found = _PARSE_ERROR.match(str(error))
+        name = found and (found[1] or found[2])
+        return f"{name}: invalid value ({HIDDEN})" if name in sensitive else str(error)
 
     def key(self, message: Message, written: object) -> str:
         """Return equal text for two requests that differ only in generated defaults that `written` omits."""
@@ -129,12 +132,12 @@ def without_fence(text: str) -> str:
     return fenced[1] if (fenced := _FENCE.fullmatch(text)) else text
 
 
-def problems_in(error: ValidationError, sensitive: Collection[str] = ()) -> str:
-    """Describe an error without the input that its own text quotes, which may hold secrets."""
+def problems_in(error: ValidationError, sensitive: Collection[str] = (), *, is_secret: bool = False) -> str:
+    """Describe an error without the input that its own text quotes. With `is_secret`, every field is sensitive."""
     problems: list[str] = []
     for each in error.errors():
         place = each["loc"]
-        if sensitive and (not place or place[0] in sensitive):  # The rest of the place may be a dict's key.
+        if is_secret or (sensitive and (not place or place[0] in sensitive)):  # The rest may be a dict's key.
             problems.append(f"{place[0] if place else ''}: {without_input(each)}")
         else:
             problems.append(f"{'.'.join(map(str, place))}: {each['msg']}")

@@ -192,7 +192,7 @@ class Run:
             return
         try:
             if self.saga.outcome is None:
-                await self.saga.abort(first if isinstance(first, str) else describe(first))
+                await self.saga.abort(self.redact(first) if isinstance(first, str) else describe(first))
         except DriverReplacedError as error:  # The run that continues the saga decides.
             self.failure = error
             raise

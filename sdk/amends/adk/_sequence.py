@@ -571,8 +571,9 @@ def _reason(run: Run, outcome: Outcome, error: Exception | None) -> str:
 
 
 def _describe(run: Run, failure: Exception | str) -> str:
-    text = problems_in(failure) if isinstance(failure, ValidationError) else str(failure)
-    if failure is run.sensitive_error and not isinstance(failure, ValidationError):
+    is_secret = failure is run.sensitive_error
+    text = problems_in(failure, is_secret=is_secret) if isinstance(failure, ValidationError) else str(failure)
+    if is_secret and not isinstance(failure, ValidationError):
         text = "its message is left out, because it may quote a sensitive field"
     return run.redact(text if isinstance(failure, str) else f"{type(failure).__name__}: {text}")
 

@@ -79,7 +79,7 @@ def without_input(problem: ErrorDetails) -> str:
     return problem["msg"] if is_built_in and context.keys() <= _DECLARED_CONTEXT else f"{problem['type']} ({HIDDEN})"
 
 
-def _reads_others(validator: Any) -> bool:
+def reads_others(validator: Any) -> bool:
     """Whether a field's validator takes more than the value, such as the `info` that holds the earlier fields."""
     try:
         return len(inspect.signature(validator).parameters) > 1
@@ -103,7 +103,7 @@ class _Pydantic(PayloadClass):
                 is_hidden = self._validates_any(sensitive)
                 place = "" if is_hidden else "".join(f".{part}" for part in each["loc"][:1])
             else:
-                is_hidden = field.name in sensitive or (bool(sensitive) and any(map(_reads_others, field.functions)))
+                is_hidden = field.name in sensitive or (bool(sensitive) and any(map(reads_others, field.functions)))
                 place = f".{field.name}"
             problems.append(f"invalid {self.cls.__name__}{place}: {without_input(each) if is_hidden else each['msg']}")
         return "; ".join(problems)
