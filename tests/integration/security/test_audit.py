@@ -163,8 +163,8 @@ async def test_step_response_of_an_operators_own_saga_is_a_disclosure(site):
 async def test_renewals_during_a_deployment_are_not_recorded(site):
     files = compile_protos(common=COMMON, b=B_PROTO + "service Bill { rpc Send(Order) returns (Order); }")
     async with two_teams(site) as teams:
-        for descriptors in (files, None, None):
-            for instance_id, services in (("old", [PAY]), ("new", [PAY, "b.v1.Bill"])):
+        for old, new in ((b_files(), files), (b_files(), files), (files, files)):
+            for instance_id, services, descriptors in (("old", [PAY], old), ("new", [PAY, "b.v1.Bill"], new)):
                 instance = {"instance_id": instance_id, "address": teams.b_server.address}
                 await teams["b"].registry.RegisterParticipant(
                     RegisterParticipantRequest(
@@ -172,4 +172,4 @@ async def test_renewals_during_a_deployment_are_not_recorded(site):
                     )
                 )
         log = await teams["viewer"].audit_log()
-    assert [json.loads(each.details_json)["instance_id"] for each in log] == ["old", "new"]
+    assert [json.loads(each.details_json)["instance_id"] for each in log] == ["old", "new", "old"]  # its types changed

@@ -13,8 +13,10 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from typing import TYPE_CHECKING
 
+from cachetools import LRUCache
 from google.protobuf.message import DecodeError
 
 from amends._threads import to_thread
@@ -70,6 +72,7 @@ class Registry:
     ) -> None:
         self.lease_us = lease_us
         self._grants = grants
+        self._digests: LRUCache[tuple[str, str], bytes] = LRUCache(10_000)  # of each instance's descriptors
         self._ledger = ledger
         self._clock = clock
         self._telemetry = telemetry
@@ -152,11 +155,14 @@ class Registry:
             )
             await self._remove_expired(now)
             is_unchanged = self._has_participant(participant) and self._has_instance(instance)
-            # Instances of two versions overwrite each other's services in the participant's row with each renewal.
-            is_renewal = is_unchanged or (announcement.descriptors is None and self._has_instance(instance))
+            # Instances of two versions overwrite each other in the participant's row with each renewal.
+            key, digest = (instance.participant, instance.instance_id), sha256(participant.descriptors).digest()
+            has_same_types = announcement.descriptors is None or self._digests.get(key) == digest
+            is_renewal = is_unchanged or (has_same_types and self._has_instance(instance))
             if self._ledger.shared or not is_unchanged or self._is_half_expired(instance, now):
                 await self._ledger.put_participant(participant, instance, None if is_renewal else audit)
-                self._stored_lease_ends[instance.participant, instance.instance_id] = instance.lease_end_time
+                self._stored_lease_ends[key] = instance.lease_end_time
+            self._digests[key] = digest
             self._known.put(participant)
             self._known.put_instance(instance)
             self._known.index()
