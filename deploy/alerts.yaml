@@ -1,7 +1,7 @@
 # Alerts for Prometheus. Each has a runbook of the same name in docs/guides/alerts.md.
 #
-# Use one `job` per ledger. Every node reports gauges for the whole ledger, so gauges are aggregated with `max`
-# and counters with `sum`.
+# Use one `job` per ledger. The oldest node reports the gauges of the whole ledger. Their series overlap when that
+# node changes, so gauges are aggregated with `max` and counters with `sum`.
 #
 # Severity `page` means that sagas are blocked or money may be misplaced. `ticket` can wait until morning.
 # A comment marks each threshold that depends on your settings.
@@ -290,6 +290,16 @@ groups:
           summary: internal error while running a saga
           description: The saga is retried with backoff and gets a dead letter if the error persists.
           runbook: docs/guides/alerts.md#amendsdriverfailed
+
+      - alert: AmendsLedgerGaugesMissing
+        expr: max by (job) (amends_sweeper_last_pass_age_seconds) unless on (job) amends_dead_letter_open
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: the oldest node does not report the ledger's gauges
+          description: Stalled sagas, dead letters and forgotten holds raise no alert.
+          runbook: docs/guides/alerts.md#amendsledgergaugesmissing
 
       # With several ledgers, one that falls silent is reported for a day.
       - alert: AmendsSilent

@@ -422,3 +422,22 @@ tests:
               summary: "no coordinator reports metrics"
               description: No coordinator is running or being scraped, so no other amends alert can fire.
               runbook: docs/guides/alerts.md#amendssilent
+
+  - name: only the younger node is scraped
+    interval: 1m
+    input_series:
+      - series: amends_sweeper_last_pass_age_seconds{job="shop", instance="n-2"}
+        values: 0.4x20
+      - series: amends_dead_letter_open{job="shop", instance="n-1"}
+        values: 0x10 stale
+    alert_rule_test:
+      - alertname: AmendsLedgerGaugesMissing
+        eval_time: 14m
+      - alertname: AmendsLedgerGaugesMissing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop}
+            exp_annotations:
+              summary: the oldest node does not report the ledger's gauges
+              description: Stalled sagas, dead letters and forgotten holds raise no alert.
+              runbook: docs/guides/alerts.md#amendsledgergaugesmissing

@@ -11,6 +11,7 @@ import gc
 import os
 import platform
 import signal
+import socket
 import sys
 from contextlib import suppress
 from functools import partial
@@ -127,7 +128,7 @@ async def serve(
         await to_thread(_create_if_missing, settings.ledger_url)
     else:
         await to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, embedded=True)
-    exports = await to_thread(_open_exports, settings, owns_logging=embedding is None)
+    exports = await to_thread(_open_exports, settings, embedded=embedding is not None)
     server = ApiServer(api_settings(settings, security, embedding))
     try:
         await _serve_incarnations(
@@ -307,7 +308,7 @@ async def _until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) ->
     return await work(stopping=stopping)
 
 
-def _open_exports(settings: Settings, *, owns_logging: bool) -> Exports | None:
+def _open_exports(settings: Settings, *, embedded: bool) -> Exports | None:
     config = settings.telemetry()
     for variable, reason in config.warnings.items():
         _log.warning(names.OTEL_IGNORED, **{names.VARIABLE: variable, names.REASON: reason})
@@ -315,8 +316,10 @@ def _open_exports(settings: Settings, *, owns_logging: bool) -> Exports | None:
         return None
     from amends_coordinator.telemetry.exports import ExportError, Exports
 
+    # An application's workers share their settings. Under one name, their counters would overwrite each other.
+    name = f"{settings.node_name or socket.gethostname()}-{os.getpid()}" if embedded else settings.node_name
     try:
-        return Exports(config, clock=SystemClock(), node_name=settings.node_name, owns_logging=owns_logging)
+        return Exports(config, clock=SystemClock(), node_name=name, owns_logging=not embedded)
     except ExportError as error:
         raise SettingsError([str(error)]) from error
 

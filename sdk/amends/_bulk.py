@@ -118,7 +118,7 @@ class BulkRun:
         while True:
             page = await self._call(self._operator.ListDeadLetters, request)
             groups += page.groups
-            if any(not group.definition_name or (request.without_method and group.method) for group in page.groups):
+            if any(_is_unfiltered(group, request) for group in page.groups):
                 raise OutdatedCoordinatorError("this coordinator ignores dead-letter filters; upgrade it first")
             until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
             letters = [each for each in page.dead_letters if not until_us or micros(each.open_time) <= until_us]
@@ -206,3 +206,12 @@ class BulkRun:
                 if loop.time() >= end_s:
                     raise
                 await asyncio.sleep(backoff.next_s(error.retry_delay))
+
+
+def _is_unfiltered(group: DeadLetterGroup, request: ListDeadLettersRequest) -> bool:
+    """Return whether the group shows that an older coordinator ignored a field of the request."""
+    return (
+        not group.definition_name
+        or (request.without_method and bool(group.method))
+        or request.error_reason not in ("", group.error_reason)
+    )

@@ -54,7 +54,10 @@ def duration(span_us: int) -> str:
     if minutes < 60:
         return f"{minutes} min {seconds} s"
     hours, minutes = divmod(minutes, 60)
-    return f"{hours} h {minutes} min"
+    if hours < 72:
+        return f"{hours} h {minutes} min"
+    days, hours = divmod(round(span_ms / 3_600_000), 24)
+    return f"{days} d {hours} h"
 
 
 def cut(text: str, longest: int = LONGEST_TEXT) -> str:

@@ -26,11 +26,12 @@ _EFFECT_REASONS = ("OUTCOME_UNKNOWN", "LATE_REPORT", "TERMINATED")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterGroup:
-    """The dead letters with one method, reason and status code."""
+    """The dead letters with one method, reason, status code and `ErrorInfo` reason."""
 
     method: str
     reason: str
     status_code: str
+    error_reason: str
     count: int
     oldest_time: Timestamp
     newest_us: int
@@ -48,14 +49,15 @@ class LetterGroup:
 
 def by_cause(detailed: Iterable[DeadLetterGroup]) -> list[LetterGroup]:
     """Merge detailed groups, and return the largest first."""
-    parts = defaultdict[tuple[str, int, str], list["DeadLetterGroup"]](list)
+    parts = defaultdict[tuple[str, int, str, str], list["DeadLetterGroup"]](list)
     for part in detailed:
-        parts[part.method, part.reason, part.last_status_code].append(part)
+        parts[part.method, part.reason, part.last_status_code, part.error_reason].append(part)
     groups = (
         LetterGroup(
             method=method,
             reason=enum_word(DeadLetter.Reason.DESCRIPTOR, reason),
             status_code=code,
+            error_reason=error_reason,
             count=sum(part.dead_letter_count for part in alike),
             oldest_time=min((part.oldest_open_time for part in alike), key=micros),
             newest_us=max(micros(part.newest_open_time) for part in alike),
@@ -63,7 +65,7 @@ def by_cause(detailed: Iterable[DeadLetterGroup]) -> list[LetterGroup]:
             steps=_distinct(part.step for part in alike),
             definitions=_distinct(part.definition_name for part in alike),
         )
-        for (method, reason, code), alike in parts.items()
+        for (method, reason, code, error_reason), alike in parts.items()
     )
     return sorted(groups, key=lambda group: -group.count)
 

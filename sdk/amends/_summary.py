@@ -6,27 +6,29 @@ names do not count, because a client may make them up.
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from hashlib import blake2b
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
-from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
+from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Hashable, Iterable, Sequence
 
 WHOLE_INTENTS = 30
 """A saga with at most this many intents has no folds."""
 WHOLE_GROUP = 8
 """This many alike calls do not fold."""
 EXAMPLES = 3
-"""A fold of failed calls leaves this many out, to show them in full."""
+"""A fold of failed calls leaves this many out, to show them in full. Different error messages go first."""
 MAX_ROWS = 100
-"""If more rows remain, calls of different methods fold together."""
+"""If more rows remain, calls of different methods and `ErrorInfo` reasons fold together."""
 LETTERS_PER_CALL = 3
 
+_T = TypeVar("_T")
 _FAILED = frozenset({Intent.STATE_REJECTED, Intent.STATE_UNKNOWN, Intent.STATE_PARKED, Intent.STATE_FAILED})
 
 
@@ -97,9 +99,9 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
     expanded = frozenset(each.step for each in saga.intents if matches(each.step, expand))
     rows: list[Intent | Fold] = list(saga.intents)
     if len(rows) > WHOLE_INTENTS:
-        rows = _folded(saga, expanded, by_method=True)
+        rows = _folded(saga, expanded, detailed=True)
     if sum(isinstance(row, Fold) or row.step not in expanded for row in rows) > MAX_ROWS:
-        rows = _folded(saga, expanded, by_method=False)
+        rows = _folded(saga, expanded, detailed=False)
     folded = {(each.step, each.direction) for row in rows if isinstance(row, Fold) for each in row.intents}
     letters: list[DeadLetter] = []
     newer, others = Counter[tuple[str, int]](), Counter[tuple[bool, int]]()
@@ -130,7 +132,26 @@ def has_failed(intent: Intent) -> bool:
     return intent.state in _FAILED or (intent.state == Intent.STATE_PENDING and bool(intent.last_error))
 
 
-def _folded(saga: Saga, expanded: frozenset[str], *, by_method: bool) -> list[Intent | Fold]:
+def letter_examples(letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+    """Choose a few dead letters to show, with as many different causes as possible."""
+    return _varied(letters, lambda each: (each.method, each.reason, each.last_status_code, each.error_reason))
+
+
+def _varied(items: Sequence[_T], kind_of: Callable[[_T], Hashable]) -> list[_T]:
+    """Choose `EXAMPLES` items: the first of each kind, then the second of each, and so on."""
+    seen, ranks = Counter[object](), list[tuple[int, int]]()
+    for index, kind in enumerate(map(kind_of, items)):
+        seen[kind] += 1
+        ranks.append((seen[kind], index))
+    return [items[index] for _, index in sorted(ranks)[:EXAMPLES]]
+
+
+def _wording(message: str) -> str:
+    """Remove the words that hold digits, which usually name an item."""
+    return " ".join(word for word in message.split() if not re.search(r"\d", word))
+
+
+def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Intent | Fold]:
     blocked = {(each.step, each.direction) for each in saga.dead_letters if not each.HasField("close_time")}
     groups = defaultdict[tuple[object, ...], list[int]](list)
     intents, cause = list(saga.intents), saga.failure.step
@@ -139,13 +160,15 @@ def _folded(saga: Saga, expanded: frozenset[str], *, by_method: bool) -> list[In
             continue
         fan_out, is_item, _ = intent.step.partition(".")
         failed = has_failed(intent) or (intent.step, intent.direction) in blocked
-        code = intent.attempts[-1].status_code if failed and intent.attempts else ""
-        family = fan_out if is_item else (intent.method if by_method else "",)
-        groups[failed, family, intent.direction, intent.state, code].append(index)
+        last = intent.attempts[-1] if failed and intent.attempts else Attempt()
+        error = last.status_code, last.error_reason if detailed else ""
+        family = fan_out if is_item else (intent.method if detailed else "",)
+        groups[failed, family, intent.direction, intent.state, error].append(index)
     rows: dict[int, Intent | Fold] = dict(enumerate(intents))
     for key, indexes in groups.items():
         if len(indexes) > WHOLE_GROUP:
-            hidden = indexes[EXAMPLES if key[0] else 0 :]
+            examples = _varied(indexes, lambda index: _wording(intents[index].last_error)) if key[0] else []
+            hidden = [index for index in indexes if index not in examples]
             fold_id = blake2b(repr(key).encode(), digest_size=6).hexdigest()
             rows[hidden[0]] = Fold(fold_id, tuple(intents[index] for index in hidden), has_examples=bool(key[0]))
             for index in hidden[1:]:

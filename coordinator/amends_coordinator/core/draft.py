@@ -168,7 +168,7 @@ class Draft(SagaView):
     def close_attempt(self, intent: Intent, answer: Answer) -> Intent:
         """Record the outcome of the latest attempt."""
         before, last = intent.attempts[:-1], intent.attempts[-1]
-        if answer.reason and self.saga.client is not None:
+        if answer.reason:
             last = replace(last, reason=answer.reason)
         if last.barrier_missing and answer.outcome is Outcome.UNKNOWN:
             self.change(unproven=True)
@@ -207,6 +207,7 @@ class Draft(SagaView):
         error: str,
         *,
         report: bytes | None = None,
+        error_reason: str = "",
     ) -> None:
         number = len(self.dead_letters) + 1
         where = f"{step or '-'}/{direction.value.lower() if direction else '-'}"
@@ -218,6 +219,7 @@ class Draft(SagaView):
             last_error=error,
             opened_time=self.at.now,
             report=report,
+            error_reason=error_reason,
         )
         self._put_dead_letter(letter)
         self.effect(Park(letter))
@@ -239,7 +241,8 @@ class Draft(SagaView):
         """Suspend a call until an operator decides."""
         if intent.state is not IntentState.PARKED:
             self.move(intent, IntentMove.PARK)
-        self.open_dead_letter(intent.step, intent.direction, reason, intent.last_error)
+        error_reason = intent.attempts[-1].reason if intent.attempts else ""
+        self.open_dead_letter(intent.step, intent.direction, reason, intent.last_error, error_reason=error_reason)
 
     def effect(self, effect: Effect) -> None:
         self._effects.append(effect)

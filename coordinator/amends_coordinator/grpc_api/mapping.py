@@ -309,6 +309,7 @@ def _attempt(attempt: Attempt) -> saga_pb2.Attempt:
         start_time=_time(attempt.start_time),
         end_time=_time(attempt.end_time),
         status_code=attempt.status_code,
+        error_reason=attempt.reason,
         outcome=saga_pb2.OUTCOME_UNSPECIFIED if attempt.outcome is None else _OUTCOMES[attempt.outcome],
     )
 
@@ -344,6 +345,7 @@ def found_letter_message(found: FoundLetter) -> saga_pb2.DeadLetter:
         definition_name=found.definition_name,
         method=found.method,
         last_status_code=found.last_code,
+        error_reason=letter.error_reason,
         participant=found.participant,
     )
 
@@ -353,6 +355,7 @@ def letter_group_message(group: LetterGroup) -> operator_service_pb2.DeadLetterG
         method=group.method,
         reason=REASONS[group.reason],
         last_status_code=group.last_code,
+        error_reason=group.error_reason,
         dead_letter_count=group.count,
         oldest_open_time=_time(group.oldest_time),
         newest_open_time=_time(group.newest_time),

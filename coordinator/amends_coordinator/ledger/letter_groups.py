@@ -19,8 +19,9 @@ def merge_groups(parts: Iterable[LetterGroup], *, detailed: bool) -> list[Letter
     for part in parts:
         group = replace(part, step=declared_name(part.step))
         if not detailed:
-            group = replace(part, participant="", step="", definition_name="")
-        key = (group.method, group.reason, group.last_code, group.participant, group.step, group.definition_name)
+            group = replace(part, error_reason="", participant="", step="", definition_name="")
+        details = (group.error_reason, group.participant, group.step, group.definition_name)
+        key = (group.method, group.reason, group.last_code, *details)
         if seen := groups.get(key):
             oldest, newest = min(seen.oldest_time, group.oldest_time), max(seen.newest_time, group.newest_time)
             group = replace(group, count=seen.count + group.count, oldest_time=oldest, newest_time=newest)

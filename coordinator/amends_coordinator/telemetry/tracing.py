@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import SpanProcessor
 
     from amends_coordinator.core.model.ids import NodeId, SagaId
-    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.core.model.saga import Attempt, Intent, Saga
     from amends_coordinator.core.tracing import Trace
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.telemetry.config import TelemetryConfig
@@ -280,13 +280,22 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
     return _SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
 
 
+def _attempt_of_last_error(intent: Intent) -> Attempt | None:
+    """A call that succeeds on a retry keeps the error of its last failed attempt."""
+    is_successful = intent.state is IntentState.SUCCEEDED
+    attempts = (
+        each for each in reversed(intent.attempts) if not is_successful or each.outcome is not Outcome.SUCCEEDED
+    )
+    return next(attempts, None)
+
+
 def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, was_blocked: bool) -> Iterator[_SpanData]:
     if intent.state is IntentState.PENDING and _runs_after_end(saga, intent.step):
         return
     step = saga.plan.by_name[intent.step]
     if intent.direction is Direction.ACTION and (intent.bypassed or not step.has_action):
         yield _step_span(saga, intent)
-    may_change = bool(errors) or was_blocked
+    may_change, last_failed = bool(errors) or was_blocked, _attempt_of_last_error(intent)
     for attempt in intent.attempts[:-1] if intent.in_flight else intent.attempts:
         outcome = attempt.outcome or Outcome.UNKNOWN
         attributes: _Attributes = {
@@ -308,7 +317,7 @@ def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, wa
         error, message = None, ""
         if attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
             error = attributes[names.ERROR_TYPE] = attempt.status_code or outcome.value.lower()
-            message = intent.last_error if final and attempt is intent.attempts[-1] else errors.get(end_time, "")
+            message = intent.last_error if final and attempt is last_failed else errors.get(end_time, "")
         events = [_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]})] if message else []
         raised = (_EFFECT_EXCEPTION if intent.by_client else _HANDLER_EXCEPTION).match(message)
         if raised and outcome is Outcome.UNKNOWN:  # the process that raised it may have no OpenTelemetry SDK

@@ -109,6 +109,9 @@ def _letter_filters(
         list[str] | None, typer.Option(metavar="NAME", help="With this reason, such as budget-spent. Repeatable.")
     ] = None,
     status: Annotated[str | None, typer.Option(metavar="CODE", help="With this last gRPC status code.")] = None,
+    error_reason: Annotated[
+        str | None, typer.Option(metavar="REASON", help="With this ErrorInfo reason, or - for none.")
+    ] = None,
 ) -> ListDeadLettersRequest:
     return ListDeadLettersRequest(
         saga_id=saga or "",
@@ -119,6 +122,7 @@ def _letter_filters(
         without_method=method == NONE,
         reasons=[read_enum("--cause", DeadLetter.Reason.DESCRIPTOR, name) for name in cause or []],
         last_status_code="" if status == NONE else status and status.upper().replace("-", "_"),
+        error_reason="" if error_reason == NONE else error_reason,
         detailed_groups=True,
     )
 

@@ -41,6 +41,7 @@ class ListDeadLettersRequest(_message.Message):
     LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
     DETAILED_GROUPS_FIELD_NUMBER: _builtins.int
     WITHOUT_METHOD_FIELD_NUMBER: _builtins.int
+    ERROR_REASON_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """Filter by saga id. Optional."""
     page_size: _builtins.int
@@ -60,9 +61,11 @@ class ListDeadLettersRequest(_message.Message):
     last_status_code: _builtins.str
     """Filter by the name of the last gRPC status code. If set to "", it matches dead letters that have none."""
     detailed_groups: _builtins.bool
-    """Whether to split `groups` by participant, step and definition too."""
+    """Whether to split `groups` by error reason, participant, step and definition too."""
     without_method: _builtins.bool
     """Whether to match only dead letters without a method: those of whole sagas and of client effects."""
+    error_reason: _builtins.str
+    """Filter by the last attempt's `ErrorInfo.reason`. If set to "", it matches dead letters that have none."""
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_saga_pb2.DeadLetter.Reason.ValueType]:
         """Filter by any of these reasons. Optional."""
@@ -82,13 +85,16 @@ class ListDeadLettersRequest(_message.Message):
         last_status_code: _builtins.str | None = ...,
         detailed_groups: _builtins.bool = ...,
         without_method: _builtins.bool = ...,
+        error_reason: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "definition_name", b"definition_name", "last_status_code", b"last_status_code", "participant", b"participant", "step", b"step"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_error_reason", b"_error_reason", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "definition_name", b"definition_name", "error_reason", b"error_reason", "last_status_code", b"last_status_code", "participant", b"participant", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "closed_too", b"closed_too", "definition_name", b"definition_name", "detailed_groups", b"detailed_groups", "last_status_code", b"last_status_code", "method", b"method", "page_size", b"page_size", "page_token", b"page_token", "participant", b"participant", "reasons", b"reasons", "saga_id", b"saga_id", "step", b"step", "without_method", b"without_method"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_error_reason", b"_error_reason", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "closed_too", b"closed_too", "definition_name", b"definition_name", "detailed_groups", b"detailed_groups", "error_reason", b"error_reason", "last_status_code", b"last_status_code", "method", b"method", "page_size", b"page_size", "page_token", b"page_token", "participant", b"participant", "reasons", b"reasons", "saga_id", b"saga_id", "step", b"step", "without_method", b"without_method"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__definition_name: _TypeAlias = _typing.Literal["definition_name"]  # noqa: Y015
     _WhichOneofArgType__definition_name: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name"]  # noqa: Y015
+    _WhichOneofReturnType__error_reason: _TypeAlias = _typing.Literal["error_reason"]  # noqa: Y015
+    _WhichOneofArgType__error_reason: _TypeAlias = _typing.Literal["_error_reason", b"_error_reason"]  # noqa: Y015
     _WhichOneofReturnType__last_status_code: _TypeAlias = _typing.Literal["last_status_code"]  # noqa: Y015
     _WhichOneofArgType__last_status_code: _TypeAlias = _typing.Literal["_last_status_code", b"_last_status_code"]  # noqa: Y015
     _WhichOneofReturnType__participant: _TypeAlias = _typing.Literal["participant"]  # noqa: Y015
@@ -97,6 +103,8 @@ class ListDeadLettersRequest(_message.Message):
     _WhichOneofArgType__step: _TypeAlias = _typing.Literal["_step", b"_step"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__definition_name) -> _WhichOneofReturnType__definition_name | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__error_reason) -> _WhichOneofReturnType__error_reason | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_status_code) -> _WhichOneofReturnType__last_status_code | None: ...
     @_typing.overload
@@ -155,6 +163,7 @@ class DeadLetterGroup(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     DEFINITION_NAME_FIELD_NUMBER: _builtins.int
     NEWEST_OPEN_TIME_FIELD_NUMBER: _builtins.int
+    ERROR_REASON_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """The parked call's method, "package.Service/Method". Empty for saga-level dead letters."""
     reason: _saga_pb2.DeadLetter.Reason.ValueType
@@ -169,6 +178,8 @@ class DeadLetterGroup(_message.Message):
     """The step's name, without the index of a `for_each` item. Set only with `detailed_groups`."""
     definition_name: _builtins.str
     """Name of the sagas' definition. Set only with `detailed_groups`."""
+    error_reason: _builtins.str
+    """The last attempt's `ErrorInfo.reason`, if any. Set only with `detailed_groups`."""
     @_builtins.property
     def oldest_open_time(self) -> _timestamp_pb2.Timestamp:
         """When the oldest of them was opened."""
@@ -189,10 +200,11 @@ class DeadLetterGroup(_message.Message):
         step: _builtins.str = ...,
         definition_name: _builtins.str = ...,
         newest_open_time: _timestamp_pb2.Timestamp | None = ...,
+        error_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["newest_open_time", b"newest_open_time", "oldest_open_time", b"oldest_open_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letter_count", b"dead_letter_count", "definition_name", b"definition_name", "last_status_code", b"last_status_code", "method", b"method", "newest_open_time", b"newest_open_time", "oldest_open_time", b"oldest_open_time", "participant", b"participant", "reason", b"reason", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letter_count", b"dead_letter_count", "definition_name", b"definition_name", "error_reason", b"error_reason", "last_status_code", b"last_status_code", "method", b"method", "newest_open_time", b"newest_open_time", "oldest_open_time", b"oldest_open_time", "participant", b"participant", "reason", b"reason", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -738,6 +738,7 @@ class Attempt(_message.Message):
     END_TIME_FIELD_NUMBER: _builtins.int
     STATUS_CODE_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
+    ERROR_REASON_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The attempt number, starting at 1."""
     node: _builtins.str
@@ -746,6 +747,8 @@ class Attempt(_message.Message):
     """Name of the gRPC status code. Empty if the attempt was never sent or the coordinator stopped before the response."""
     outcome: Global___Outcome.ValueType
     """The classified result."""
+    error_reason: _builtins.str
+    """The error's `ErrorInfo.reason`, if it had one."""
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:
         """When the attempt was recorded, before it was sent."""
@@ -763,10 +766,11 @@ class Attempt(_message.Message):
         end_time: _timestamp_pb2.Timestamp | None = ...,
         status_code: _builtins.str = ...,
         outcome: Global___Outcome.ValueType = ...,
+        error_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "node", b"node", "number", b"number", "outcome", b"outcome", "start_time", b"start_time", "status_code", b"status_code"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "error_reason", b"error_reason", "node", b"node", "number", b"number", "outcome", b"outcome", "start_time", b"start_time", "status_code", b"status_code"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -846,6 +850,7 @@ class DeadLetter(_message.Message):
     LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
     COMPENSATION_REQUEST_FIELD_NUMBER: _builtins.int
     PARTICIPANT_FIELD_NUMBER: _builtins.int
+    ERROR_REASON_FIELD_NUMBER: _builtins.int
     dead_letter_id: _builtins.str
     """The dead letter's id."""
     saga_id: _builtins.str
@@ -866,6 +871,8 @@ class DeadLetter(_message.Message):
     """Name of the call's last gRPC status code. Empty if there was no response, and for a saga-level dead letter."""
     participant: _builtins.str
     """The parked call's participant, if any."""
+    error_reason: _builtins.str
+    """The `ErrorInfo.reason` of the parked call's last attempt, if it had one."""
     @_builtins.property
     def open_time(self) -> _timestamp_pb2.Timestamp:
         """When it was opened."""
@@ -894,10 +901,11 @@ class DeadLetter(_message.Message):
         last_status_code: _builtins.str = ...,
         compensation_request: _any_pb2.Any | None = ...,
         participant: _builtins.str = ...,
+        error_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "open_time", b"open_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "open_time", b"open_time", "participant", b"participant", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "error_reason", b"error_reason", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "open_time", b"open_time", "participant", b"participant", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -88,6 +88,17 @@ async def test_filters_and_groups_by_participant_step_and_definition(ledger: Led
         assert [each.participant for each in page.letters] == participants
 
 
+async def test_filters_and_groups_by_error_reason(ledger: Ledger) -> None:
+    for number, reason in enumerate(["LOCKED", "LOCKED", "SHIPPED", ""]):
+        await put(ledger, parked(f"order-{number}", replace(letter(f"order-{number}"), error_reason=reason)))
+    assert [each.count for each in await ledger.group_dead_letters(LetterFilter())] == [4]
+    groups = await ledger.group_dead_letters(LetterFilter(), detailed=True)
+    assert [(each.error_reason, each.count) for each in groups] == [("LOCKED", 2), ("", 1), ("SHIPPED", 1)]
+    for group in groups:
+        page = await ledger.list_dead_letters(LetterFilter(error_reason=group.error_reason), limit=9, after=None)
+        assert [each.letter.error_reason for each in page.letters] == [group.error_reason] * group.count
+
+
 async def test_put_dead_letter_without_decision(ledger: Ledger) -> None:
     """L1: a saga gets one open dead letter per reason."""
     await ledger.start(new(saga("order-1")))

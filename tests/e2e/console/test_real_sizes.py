@@ -66,6 +66,8 @@ async def reserve(item: Item) -> Item:
 async def release(item: Item, reserved: Item | None) -> None:
     if item.name == "locked":
         raise Rejected(f"reservation {current_step().key} is locked {LONG_TEXT}", reason="LOCKED")
+    if item.name == "shipped":
+        raise Rejected("the parcel has left", reason="SHIPPED")
 
 
 def fan_out(name, step):
@@ -201,6 +203,14 @@ async def test_cli_summarizes_and_expands(large):
     assert "... 35 more: 35 UNKNOWN" in await cli(large, "saga", "get", "retries")
 
 
+async def test_committed_saga_names_its_failed_best_effort_steps(large):
+    saga = Saga("optional", input=Item)
+    saga.read_only("mail", reserve(saga.input), best_effort=True)
+    await large.node.client.run(saga, Item("missing"), saga_id="optional")
+    async with httpx.AsyncClient(base_url=large.url, trust_env=False, timeout=30) as client:
+        assert "Failed best-effort steps:</strong> mail" in (await client.get("/sagas/optional")).text
+
+
 async def test_only_exported_traces_have_a_link(large):
     trace_id = (await large.sink.trace("broken", span_count=1))[0].trace_id
     async with httpx.AsyncClient(base_url=large.url, trust_env=False, timeout=30) as client:
@@ -216,18 +226,21 @@ async def test_group_commands_change_exactly_the_dead_letters_shown(large):
     with suppress(TimeoutError):
         async with client.open("effect") as saga, saga.effect("mail", compensation=reserve):
             raise TimeoutError
+    await client.run(fan_out("wide", "line"), Basket(["shipped"] + ["locked"] * 12 + ["missing"]), saga_id="mixed")
     letters = await open_letters(large)
-    counts = Counter((each.method, each.reason, each.last_status_code) for each in letters)
+    counts = Counter((each.method, each.reason, each.last_status_code, each.error_reason) for each in letters)
     assert {each.step for each in letters} >= {f"reserve_{n}" for n in range(6)}
     groups = re.findall(r"(?m)^ *(\d+) of .*\((--method .*)\)$", await cli(large, "deadletter", "list"))
     assert [int(count) for count, _ in groups] == sorted(counts.values(), reverse=True)
-    assert len(groups) == 2
+    assert len(groups) == 3
     for count, filters in groups:
         dry_run = await cli(large, "deadletter", "retry-all", "--reason", "test", "--dry-run", *filters.split())
         assert f"dry run: {count} dead letters match" in dry_run
 
     async with httpx.AsyncClient(base_url=large.url, trust_env=False, timeout=30) as browser:
         assert "Retry 1 dead letter?" in (await browser.get("/dead-letters/retry?method=-")).text
+        assert "Retry 1 dead letter?" in (await browser.get("/dead-letters/retry?error_reason=SHIPPED")).text
+        assert "SHIPPED</code> the parcel has left" in (await browser.get("/sagas/mixed")).text
         path = re.findall(r'href="(/dead-letters/retry\?[^"]+)"', (await browser.get("/dead-letters")).text)[0]
         form = (await browser.get(path := path.replace("&amp;", "&"))).text
         fields = dict(re.findall(r'type="hidden" name="(until|total)" value="(\d+)"', form))

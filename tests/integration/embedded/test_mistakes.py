@@ -18,6 +18,7 @@ from amends._embedded.sockets import NodeSockets
 from amends_coordinator.ledger.sql.sqlite.dialect import FileLock
 from tests.integration.embedded.shop import SERVICES, Order, announce, buy, files_in, notify, pay
 from tests.support.django_app import django_database, in_thread
+from tests.support.telemetry.receiver import receiver
 from tests.support.waiting import eventually
 
 
@@ -165,6 +166,14 @@ def test_eventlet_is_refused_at_once(monkeypatch):
     monkeypatch.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched={"thread"}.__contains__))
     with pytest.raises(amends.UnsupportedRuntimeError, match="without eventlet"):
         amends.SyncSagaClient("localhost:1").get("x")
+
+
+async def test_workers_of_one_host_export_metrics_under_different_names(url):
+    async with receiver() as sink:
+        settings = {"otlp_endpoint": f"http://{sink.address}", "node_name": "web", "metrics_interval_s": 0.05}
+        async with amends.embedded(url, services=SERVICES, settings=settings):
+            await sink.exported_again(1)
+    assert sink.instance_id == f"web-{os.getpid()}"
 
 
 def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):

@@ -227,6 +227,8 @@ async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink):
     assert any(not span.name.startswith("/") for span in app.server_spans()), "no call was streamed"
     assert {"exception.type": "KeyError"} in app.exceptions()
     assert SECRET not in app.exported_text()
+    retried = [span for span in sink.spans if span["amends.saga.id"] == "s20" and "exception" in span.events]
+    assert [span["amends.attempt"] for span in retried] == [1]
     attempts = {span.span_id for span in sink.spans}
     flaky = [span for span in app.server_spans() if span.attributes["amends.saga.id"] == "s20"]
     assert all(f"{span.parent.span_id:016x}" in attempts for span in flaky)

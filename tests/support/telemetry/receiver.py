@@ -38,6 +38,7 @@ class Receiver(SpanCollector):
         default_factory=dict[tuple[str, frozenset[tuple[str, str]]], float]
     )
     metric_exports: int = 0
+    instance_id: str = ""
 
     async def Export(self, request: Any, context: Context) -> Any:
         if isinstance(request, ExportTraceServiceRequest):
@@ -73,6 +74,7 @@ class Receiver(SpanCollector):
     def _take_metrics(self, request: ExportMetricsServiceRequest) -> None:
         self.metric_exports += 1
         for of_resource in request.resource_metrics:
+            self.instance_id = str(attributes_of(of_resource.resource.attributes).get("service.instance.id"))
             for of_scope in of_resource.scope_metrics:
                 for metric in of_scope.metrics:
                     self._take(metric)

@@ -2,11 +2,15 @@
 
 import random
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 
 import pytest
+from google.protobuf.timestamp_pb2 import Timestamp
 from rich.console import Console
 
+from amends._formats import duration
 from amends._summary import MAX_ROWS, summarize
+from amends.cli.console.rendering import relative
 from amends.cli.render import show
 from amends.cli.render.rows import saga_rows
 from amends.cli.render.views import Display, PipeView
@@ -42,6 +46,15 @@ def test_summary_is_short_counts_every_call_once_and_shows_each_kind_of_failure(
     assert summarize(saga, ["*"]).intents == list(saga.intents)
 
 
+def test_rare_failure_is_not_folded_with_others_of_its_status_code():
+    errors = [("BUSY", "no")] * 20 + [("LOCKED", "no")] + [("", f"KeyError in item {n}") for n in range(20)]
+    saga = Saga()
+    for n, (reason, message) in enumerate([*errors, ("", "ZeroDivisionError")]):
+        attempts = [Attempt(status_code="UNKNOWN", error_reason=reason)]
+        saga.intents.append(call(f"line.{n}", Intent.STATE_FAILED, attempts=attempts, last_error=message))
+    assert [each.step for each in summarize(saga).intents] == [f"line.{n}" for n in (0, 1, 2, 20, 21, 22, 41)]
+
+
 @pytest.mark.parametrize(("expand", "line_counts"), [((), range(20, 70)), (("*",), [402])])
 def test_pipe_follows_a_growing_fan_out(capsys, expand, line_counts):
     view, saga = PipeView(show.console(), Display(expand)), Saga(saga_id="s", state=Saga.STATE_RUNNING)
@@ -62,6 +75,18 @@ def test_pipe_reports_a_repeated_error_less_and_less(capsys):
         view.show_saga(Saga(intents=[call("pay", Intent.STATE_PENDING, attempt_count=count, last_error=error)]))
     numbers = [int(line.split("#")[1].split()[0]) for line in capsys.readouterr().out.splitlines() if "#" in line]
     assert numbers == [*range(1, 9), 16, 32, 64, 90]
+
+
+def test_long_sleep_is_shown_in_days():
+    end = Timestamp()
+    end.FromDatetime(datetime.now(UTC) + timedelta(days=14, minutes=-1))
+    assert (relative(end), duration(14 * 86_400_000_000)) == ("in 14 d", "14 d 0 h")
+
+
+@pytest.mark.parametrize("state", [Saga.STATE_RUNNING, Saga.STATE_COMMITTED])
+def test_trace_of_a_running_saga_is_marked_as_not_exported(state):
+    (line,) = show.saga_tree(Saga(state=state, trace_id="ab" * 16)).children
+    assert ("exported when the saga ends" in str(line.label)) is (state == Saga.STATE_RUNNING)
 
 
 @pytest.mark.parametrize("is_live", [False, True])

@@ -89,7 +89,7 @@ class Attempt(Struct, frozen=True, kw_only=True):
     status_code: str = ""
     outcome: Outcome | None = None
     reason: str = ""
-    """The participant's reason for a refusal. Only client-driven sagas keep it, to repeat it to the client."""
+    """The error's `ErrorInfo.reason`. Older releases stored it only for client-driven sagas."""
     announcement: str = ""
     """Identifies the `AnnounceStep` request that began this attempt of an effect. Older releases did not store it."""
     barrier_missing: bool = False
@@ -199,6 +199,8 @@ class DeadLetter(Struct, frozen=True, kw_only=True):
     closed_time: Instant | None = None
     report: bytes | None = None
     """The compensation request of a `LATE_REPORT`."""
+    error_reason: str = ""
+    """The `ErrorInfo.reason` of the parked call's last attempt."""
 
 
 class IndexedIntents(Rows[IntentKey, Intent]):

@@ -77,6 +77,7 @@ class OperatorService:
             step=_optional_filter(checks, request, "step"),
             definition_name=_optional_filter(checks, request, "definition_name"),
             last_code=_optional_filter(checks, request, "last_status_code"),
+            error_reason=_optional_filter(checks, request, "error_reason"),
         )
         size = checks.page_size("page_size", request.page_size)
         position = checks.text_page_token("page_token", request.page_token)
@@ -243,7 +244,7 @@ class OperatorService:
 def _optional_filter(
     checks: Checks,
     request: pb.ListDeadLettersRequest,
-    name: Literal["participant", "step", "definition_name", "last_status_code"],
+    name: Literal["participant", "step", "definition_name", "last_status_code", "error_reason"],
 ) -> str | None:
     return checks.without_nul(name, getattr(request, name)) if request.HasField(name) else None
 

@@ -212,6 +212,7 @@ def _is_wanted(found: FoundLetter, wanted: LetterFilter) -> bool:
         and wanted.step in (None, step, declared_name(step))
         and wanted.definition_name in (None, found.definition_name)
         and wanted.last_code in (None, found.last_code)
+        and wanted.error_reason in (None, found.letter.error_reason)
     )
 
 
@@ -237,6 +238,7 @@ def _group_of_one(found: FoundLetter) -> LetterGroup:
         method=found.method,
         reason=found.letter.reason,
         last_code=found.last_code,
+        error_reason=found.letter.error_reason,
         count=1,
         oldest_time=found.letter.opened_time,
         newest_time=found.letter.opened_time,

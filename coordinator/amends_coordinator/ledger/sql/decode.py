@@ -217,6 +217,7 @@ def dead_letter(row: RowMapping) -> DeadLetter:
         opened_time=row["opened_time"],
         closed_time=row["closed_time"],
         report=row["report"],
+        error_reason=row["error_reason"],
     )
 
 

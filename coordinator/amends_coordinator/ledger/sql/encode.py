@@ -85,6 +85,7 @@ DEAD_LETTER_COLUMNS = (
     "reason",
     "opened_time",
     "report",
+    "error_reason",
     *DEAD_LETTER_CHANGES,
 )
 
@@ -313,6 +314,7 @@ def dead_letters(saga: Saga, chosen: Sequence[DeadLetter], instant: EncodeInstan
             str(letter.reason),
             instant(letter.opened_time),
             letter.report,
+            clean(letter.error_reason),
             clean(letter.last_error),
             instant(letter.closed_time),
         )

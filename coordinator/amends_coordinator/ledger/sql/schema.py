@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0019"
+REVISION = "0020"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -352,6 +352,7 @@ dead_letter = Table(
     _instant("opened_time", "When it was opened (UTC)."),
     _instant("closed_time", "When it was closed (UTC); null: it is open.", nullable=True),
     Column("report", LargeBinary(), nullable=True, comment="The serialised compensation request of a LATE_REPORT."),
+    _added("error_reason", Text(), "", "The ErrorInfo reason of the call's last attempt; empty: none or unknown."),
     Index("ix_dead_letter_saga_id", "saga_id"),
     _index_where("ix_dead_letter_open", "closed_time IS NULL", "opened_time"),
     comment="What only a person can decide.",

@@ -334,6 +334,7 @@ class LetterGroup:
     participant: str = ""
     step: str = ""
     definition_name: str = ""
+    error_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -349,6 +350,7 @@ class LetterFilter:
     """The name of a fan-out also matches its items."""
     definition_name: str | None = None
     last_code: str | None = None
+    error_reason: str | None = None
     without_method: bool = False
 
 

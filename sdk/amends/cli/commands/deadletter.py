@@ -200,13 +200,13 @@ def _group_lines(detailed: Iterable[pb.DeadLetterGroup]) -> Iterator[Text]:
     for group in by_cause(detailed):
         line = Text(f"{group.count:>5} ", BAD)
         line.append(f"of {cut(group.subject, 2 * LONGEST_NAME)}")
-        if group.status_code:
-            line.append(f", {cut(group.status_code, LONGEST_NAME)}")
+        line.append("".join(f", {cut(each, LONGEST_NAME)}" for each in (group.status_code, group.error_reason) if each))
         line.append(f"  {group.reason}  since {instant(group.oldest_time)}", QUIET)
         names = {"participant": group.participants, "step": group.steps, "definition": group.definitions}
         line.append("".join(f"  {title} {escape(some_of(each))}" for title, each in names.items() if each))
         cause = group.reason.lower().replace("_", "-")
-        filters = ("--method", group.method or NONE, "--cause", cause, "--status", group.status_code or NONE)
+        filters = ["--method", group.method or NONE, "--cause", cause, "--status", group.status_code or NONE]
+        filters += ["--error-reason", group.error_reason or NONE]
         yield line.append(f"  ({escape(shlex.join(filters))})", QUIET)
 
 

@@ -10,6 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._formats import cut_middle, duration, enum_word, instant, micros, some_of
+from amends._summary import letter_examples
 from amends._timeline import intent_state
 from amends.cli.payloads import UNPRINTABLE
 
@@ -28,7 +29,8 @@ def label(name: str) -> str:
 def relative(moment: Timestamp) -> str:
     seconds = round(time.time() - micros(moment) / 1e6)
     for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
-        if (count := abs(seconds) // size) >= 2:
+        if abs(seconds) >= 2 * size:
+            count = round(abs(seconds) / size)
             return f"{count} {unit} ago" if seconds > 0 else f"in {count} {unit}"
     return "just now"
 
@@ -47,6 +49,6 @@ def environment() -> Environment:
         lstrip_blocks=True,
     )
     filters: dict[str, Any] = {each.__name__: each for each in (word, label, relative, pretty, duration, instant)}
-    filters |= {"cut_middle": cut_middle, "some_of": some_of}
+    filters |= {"cut_middle": cut_middle, "some_of": some_of, "letter_examples": letter_examples}
     templates.filters.update(filters, number="{:,}".format, intent_state=intent_state)
     return templates

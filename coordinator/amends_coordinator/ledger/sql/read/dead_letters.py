@@ -111,6 +111,7 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
         call.last_code,
         call.participant,
         _LETTER.c.reason,
+        _LETTER.c.error_reason,
         _LETTER.c.step,
         schema.saga.c.definition_name,
     )
@@ -124,6 +125,7 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
             method=clean(row["method"] or ""),
             reason=DeadLetterReason(row["reason"]),
             last_code=clean(row["last_code"] or ""),
+            error_reason=clean(row["error_reason"]),
             participant=clean(row["participant"] or ""),
             step=clean(row["step"] or ""),
             definition_name=clean(row["definition_name"]),
@@ -208,6 +210,7 @@ def _wanted(statement: Select[Any], wanted: LetterFilter, time_check: str) -> Se
         (_participant, wanted.participant),
         (schema.saga.c.definition_name, wanted.definition_name),
         (_called_code, wanted.last_code),
+        (_LETTER.c.error_reason, wanted.error_reason),
     )
     return statement.where(*(column == value for column, value in exact if value is not None))
 

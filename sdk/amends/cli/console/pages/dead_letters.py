@@ -26,6 +26,7 @@ FILTERS = {
     "definition": "definition_name",
     "method": "method",
     "code": "last_status_code",
+    "error_reason": "error_reason",
 }
 """Request fields by URL parameter. The value "-" selects dead letters that lack the field."""
 
