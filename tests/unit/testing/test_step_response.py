@@ -13,12 +13,14 @@ from amends import (
     InvalidRequestError,
     NoStepResponseError,
     NotYetError,
+    Retry,
     Saga,
     SagaCompensated,
     StepRejected,
     WaitTimeoutError,
 )
 from amends._client.transport import Transport
+from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN
 from amends.v1.saga_pb2 import Saga as SagaMessage
 from amends.v1.saga_service_pb2 import WaitSagaRequest
 from tests.support.client.orders import Item, Receipt, drop, take
@@ -70,9 +72,31 @@ async def test_step_without_a_response_gives_no_default(client, store):
         with pytest.raises(NoStepResponseError) as missing:
             await handle.step_response(step)
         assert (missing.value.step, missing.value.state) == (step.name, state)
-    await handle.signal(approval, Item("b"))
-    with pytest.raises(NoStepResponseError, match="committed without it"):
-        await handle.step_response("lines.0")
+
+
+@rehearsed
+async def test_item_that_never_runs_ends_the_wait_while_the_saga_runs(client, store):
+    saga = Saga("s", input=Cart)
+    saga.for_each("lines", saga.input.lines, lambda line: take(Item(line)), when=saga.input.gift)
+    saga.wait_for("approval", Item)
+    store.on_take = lambda _: asyncio.sleep(3)
+    for given in (Cart(lines=["x", "y"]), Cart(gift=True), Cart(gift=True, lines=["x"])):
+        with pytest.raises(NoStepResponseError, match="skipped"):
+            await (await client.start(saga, given)).step_response("lines.1", timeout=SECOND)
+
+
+@rehearsed
+async def test_step_that_an_operator_waives_ends_the_wait_while_the_saga_runs(client, store):
+    saga = Saga("s", input=Cart)
+    saga.pivot("ship", take(Item("ship")))
+    notify = saga.retriable("notify", take(Item("sold-out")), retry=Retry(maximum_refusal_count=1))
+    saga.wait_for("approval", Item)
+    handle = await client.start(saga, Cart())
+    waiting = asyncio.create_task(handle.step_response(notify, timeout=60 * SECOND))
+    (letter,) = await anext(each.dead_letters async for each in handle.watch() if each.dead_letters)
+    await store.rehearsal.resolve(letter.dead_letter_id, RESOLUTION_DID_NOT_HAPPEN)
+    with pytest.raises(NoStepResponseError, match="resolved"):
+        await waiting
 
 
 @rehearsed
@@ -123,6 +147,8 @@ async def test_another_task_follows_a_client_driven_step(client, store):
             await saga.call("b", take(Item("sold-out")))
         with pytest.raises(NoStepResponseError, match="rejected"):
             await handle.step_response("b", Receipt)
+    with pytest.raises(NoStepResponseError, match="committed without it"):
+        await handle.step_response("c", Receipt)
 
 
 @rehearsed

@@ -6,6 +6,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, Metadata, NodeId, SagaId, StepName
 from amends_coordinator.core.model.layered_map import LayeredMap
@@ -63,9 +64,6 @@ Route: TypeAlias = tuple[str, str, bool]
 def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> IdempotencyKey:
     """Return the key shared by all attempts of a call, across nodes and crashes (S2)."""
     return IdempotencyKey(f"{saga_id}/{step}/{direction.lower()}")
-
-
-_RESULT_STATES = STEP_DONE | {IntentState.REJECTED}
 
 
 class Failure(Struct, frozen=True, kw_only=True):
@@ -354,11 +352,22 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     def result_of(self, step: StepName) -> Intent | None:
         """Return a step's action once the saga has gone past it. In a rollback, no step has a result."""
         action = self.intent(step, Direction.ACTION)
-        if action is None or self.failure is not None:
+        if self.failure is not None:
             return None
-        if action.state in (IntentState.REJECTED, IntentState.RESOLVED) and self.client is None:
-            return action if action.resolution is Resolution.HAPPENED else None  # otherwise a rollback is due
-        return action if action.state in _RESULT_STATES else None
+        if action is None:
+            return self._missing_item(step)
+        is_rejected = action.state is IntentState.REJECTED and self.client is not None  # the client may go on
+        return action if is_rejected or action.state in STEP_DONE else None
+
+    def _missing_item(self, step: StepName) -> Intent | None:
+        """Describe an item as skipped if its fan-out was skipped, or has a shorter list."""
+        name, _, index = step.partition(".")
+        group = self.intent(StepName(name), Direction.ACTION) if index else None
+        if group is None:
+            return None
+        if group.state in STEP_DONE or (group.state is IntentState.WAITING and int(index) >= group.item_count):
+            return replace(group, step=step, state=IntentState.SKIPPED, response=None, resolution=None, last_error="")
+        return None
 
     @property
     def pending(self) -> Iterable[Intent]:
