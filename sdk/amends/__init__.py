@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from amends._client.sync_client import SyncSagaClient, SyncSagaHandle
     from amends._client.sync_sagas import SyncAttachedSaga, SyncOpenSaga
     from amends._credentials import Credentials
-    from amends._definition.conditions import Condition, is_one_of, is_set, not_
+    from amends._definition.conditions import Condition, is_one_of, is_set, not_, not_none
     from amends._definition.functions import FunctionStep, Service
     from amends._definition.methods import Call, Method, method
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
@@ -188,6 +188,7 @@ __all__ = [
     "method",
     "nested",
     "not_",
+    "not_none",
 ]
 
 HOMES = (

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
 
 T = TypeVar("T", bound=int | str | Enum)
+Value = TypeVar("Value")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,18 @@ def is_set(field: object) -> Condition:
     field is set if Python finds it true: it is neither empty nor zero.
     """
     return Condition(data_source(field, "is_set"), present=True)
+
+
+def not_none(field: Value | None) -> Value:
+    """Return a reference to a `| None` field with a type that excludes None. It changes nothing at run time.
+
+        offer.step("book", book(not_none(reply.response.accepted)), when=is_set(reply.response.accepted))
+
+    A type checker cannot see that `when=is_set(field)` guards a step.
+    """
+    if field is None or source_of(field) is None:
+        raise DefinitionError(f"not_none needs a reference, such as an input field, got a {type(field).__name__}")
+    return field
 
 
 def is_one_of(field: T, *values: T) -> Condition:

@@ -518,7 +518,7 @@ class Saga(Generic[In, Out]):
         """Add a step that waits for the first of several answers. Later steps branch with `is_set`.
 
             reply = offer.wait_for_first("reply", Reply, timeout=timedelta(days=1), on_timeout="continue")
-            offer.step("book", book(offer.input), when=is_set(reply.response.accepted))
+            offer.step("book", book(not_none(reply.response.accepted)), when=is_set(reply.response.accepted))
 
         The answers are the `| None` fields of a Python class, or the members of a protobuf message's oneof. A signal
         that does not set exactly one is refused, and the step keeps waiting. See `wait_for` for the arguments.

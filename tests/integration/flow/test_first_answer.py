@@ -10,6 +10,8 @@ from google.protobuf.struct_pb2 import Value
 from pydantic import BaseModel
 
 from amends import (
+    DefinitionError,
+    InvalidDefinitionError,
     InvalidRequestError,
     NoStepResponseError,
     Saga,
@@ -17,6 +19,7 @@ from amends import (
     SignalNotExpectedError,
     is_set,
     not_,
+    not_none,
 )
 from amends.v1 import saga_pb2
 from amends.v1.operator_service_pb2 import TerminateSagaRequest
@@ -138,3 +141,20 @@ async def test_operator_must_give_one_answer_and_a_sleep_takes_none(rehearsal):
     await rehearsal.resolve(reply, saga_pb2.RESOLUTION_HAPPENED, response=Value(bool_value=False))
     await rehearsal.retry(nap)
     await handle.result()
+
+
+@rehearsed
+async def test_not_none_passes_an_answer_on_but_does_not_replace_its_guard(rehearsal):
+    def reading(guard):
+        saga = Saga("s", input=Order)
+        answer = saga.wait_for_first("reply", Reply).response.string_value
+        saga.step("read", work(Job(not_none(answer))), when=guard(answer))
+        return saga
+
+    handle = await rehearsal.client.start(reading(is_set), Order())
+    await handle.signal("reply", Reply(string_value="yes"))
+    assert await handle.step_response("read") == Job("YES")
+    with pytest.raises(InvalidDefinitionError, match="may get another answer"):
+        await rehearsal.client.start(reading(lambda _: None), Order())
+    with pytest.raises(DefinitionError, match="needs a reference"):
+        not_none(None)

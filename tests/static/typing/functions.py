@@ -5,7 +5,7 @@ from typing import assert_type
 
 from pydantic import BaseModel, Field
 
-from amends import FunctionStep, Saga, SagaClient, Service
+from amends import FunctionStep, Saga, SagaClient, Service, is_set, not_none
 from typed.v1.typed_pb2 import BookRequest
 
 
@@ -80,6 +80,16 @@ assert_type(tour.step("visit", visit.bind(Visit)(city=tour.input.city)).response
 visit.bind(Visit)(city=tour.input.guests)  # M15 an int for a model's str
 visit.bind(Visit)(city=tour.input.town)  # M16 no such field in a model
 visit.bind(Visit)(guests=2)  # M17 a model's required field is missing
+
+
+@dataclass
+class Reply:
+    accepted: Stay | None = None
+
+
+reply = trip.wait_for_first("reply", Reply)
+trip.step("chosen", book(not_none(reply.response.accepted)), when=is_set(reply.response.accepted))
+book(reply.response.accepted)  # M18 the answer may be None
 
 
 async def run(client: SagaClient) -> None:
