@@ -6,7 +6,16 @@ from datetime import timedelta
 import pytest
 from pydantic import BaseModel, field_validator
 
-from amends import Compensated, CompensationFailed, DefinitionError, Retry, Saga, Service, StepRejected
+from amends import (
+    Compensated,
+    CompensationFailed,
+    DefinitionError,
+    InvalidDefinitionError,
+    Retry,
+    Saga,
+    Service,
+    StepRejected,
+)
 from amends._client.step_requests import StepRequests
 from amends.errors import WaitTimeoutError
 from amends.testing import Rehearsal, run
@@ -212,3 +221,11 @@ async def test_saga_timeout_rolls_back_and_wait_timeout_does_not(client, store):
         with pytest.raises(WaitTimeoutError):
             await client.run(waiting, Item("a"), saga_id=f"run-{name}", **{name: SECOND})
         assert not (await client.get(f"run-{name}")).HasField("failure")
+
+
+@rehearsed
+async def test_unfilled_field_of_a_function_step_is_reported_with_its_python_spelling(client, store):
+    saga = Saga("s", input=Item)
+    saga.step("a", drop(Receipt("a")), compensation=take)
+    with pytest.raises(InvalidDefinitionError, match=r"compensation=STEP\.bind\(Item\)\(name=\.\.\.\)"):
+        await client.start(saga, Item("a"))

@@ -207,7 +207,10 @@ def check_filled(
         return
     for name, choice in _choices(target):
         if not choice & (filled | left_empty):
-            violations.add(path, _unfilled_message(name, choice, call, is_undo=path.endswith(".compensation.request")))
+            # The name of a function step's method does not exist in Python.
+            method = f"STEP.bind({target.name})" if form_of(target) else call.method.rpartition("/")[2]
+            is_undo = path.endswith(".compensation.request")
+            violations.add(path, _unfilled_message(name, choice, method, is_undo=is_undo))
 
 
 def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:
@@ -222,8 +225,7 @@ def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:
             yield oneof.name, {member.name for member in oneof.fields}
 
 
-def _unfilled_message(name: str, choice: set[str], call: pb.Call, *, is_undo: bool) -> str:
-    method = call.method.rpartition("/")[2]
+def _unfilled_message(name: str, choice: set[str], method: str, *, is_undo: bool) -> str:
     what, field = (name, name) if choice == {name} else (f"oneof {name}", min(choice))
     origin = "neither the action's response nor its request has" if is_undo else "the action's request doesn't have"
     argument = "compensation" if is_undo else "lookup"
