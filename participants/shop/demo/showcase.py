@@ -7,7 +7,18 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from amends import ParticipantServer, Rejected, Saga, SagaClient, SagaHandle, Service, TryLater, current_step, not_
+from amends import (
+    ParticipantServer,
+    Rejected,
+    Retry,
+    Saga,
+    SagaClient,
+    SagaHandle,
+    Service,
+    TryLater,
+    current_step,
+    not_,
+)
 from amends._channel import open_channel
 from amends.cli.console.config import Config
 from amends.cli.console.server import serve_console
@@ -55,23 +66,29 @@ def gift_order() -> SagaDefinition:
     saga = Saga("gift_order", input=PlaceOrder, timeout=timedelta(days=2))
     wanted, customer = saga.input, saga.input.customer_id
     created = saga.step(
-        "create_order", CreateOrder(customer_id=customer, sku=wanted.sku, quantity=wanted.quantity, total=wanted.total)
+        "create_order",
+        CreateOrder(customer_id=customer, sku=wanted.sku, quantity=wanted.quantity, total=wanted.total),
+        compensation=lambda response: CancelOrder(order_id=response.order_id),
     )
-    created.compensated_by(CancelOrder(order_id=created.response.order_id))
-    reserved = saga.step("reserve", Reserve(sku=wanted.sku, quantity=wanted.quantity))
+    reserved = saga.step(
+        "reserve",
+        Reserve(sku=wanted.sku, quantity=wanted.quantity),
+        compensation=lambda response: Release(reservation_id=response.reservation_id),
+    )
     reservation = reserved.response.reservation_id
-    reserved.compensated_by(Release(reservation_id=reservation))
-    wrapped = saga.step("wrap", wrap(Gift(customer)))
-    paid = saga.step("authorize", Authorize(customer_id=customer, amount=wanted.total), after=[created])
-    paid.compensated_by(Void(authorization_id=paid.response.authorization_id, reason="order failed"))
+    # With the default refusal count, the first dead letter would take minutes.
+    retry = Retry(maximum_refusal_count=REFUSALS, total_timeout=timedelta(days=2))
+    wrapped = saga.step("wrap", wrap(Gift(customer)), compensation_retry=retry)
+    paid = saga.step(
+        "authorize",
+        Authorize(customer_id=customer, amount=wanted.total),
+        compensation=lambda response: Void(authorization_id=response.authorization_id, reason="order failed"),
+        after=[created],
+    )
     saga.wait_for("approval", Decision, rejected_if=lambda decision: not_(decision.approved), after=[wrapped, paid])
     saga.pivot("ship", Ship(order_id=created.response.order_id, reservation_id=reservation, country=wanted.country))
     saga.retriable("capture", Capture(authorization_id=paid.response.authorization_id))
-    definition = saga.definition()
-    retry = next(step for step in definition.steps if step.name == wrapped.name).compensation.retry
-    retry.maximum_refusal_count = REFUSALS  # with the default, the first dead letter would take minutes
-    retry.total_timeout.FromTimedelta(timedelta(days=2))
-    return definition
+    return saga.definition()
 
 
 async def show_console(stage: Stage) -> None:

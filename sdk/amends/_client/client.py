@@ -229,7 +229,7 @@ class SagaClient:
         """Drive a saga from ordinary code.
 
             async with client.open("order-1042") as saga:
-                reservation = await saga.call("reserve", Reserve, ReserveRequest(sku="x"))
+                reservation = await saga.call("reserve", Reserve(sku="x"))
 
         Leaving the block normally commits. An exception rolls the saga back and then propagates.
 
@@ -288,7 +288,7 @@ class SagaClient:
         """Add steps to a saga that outlives this process. Any number of clients may attach, even at once.
 
             async with client.attach("order-1042", create=True, idle_timeout=week, saga_timeout=month) as saga:
-                await saga.call("reserve", Reserve, ReserveRequest(sku="x"))
+                await saga.call("reserve", Reserve(sku="x"))
             async with client.attach("order-1042") as saga:  # days later, in another process
                 await saga.commit()
 
