@@ -8,6 +8,7 @@ import pytest
 from google.adk.agents import BaseAgent, ParallelAgent, SequentialAgent
 from google.adk.agents.base_agent import BaseAgentState
 from google.adk.events import Event, EventActions
+from google.genai import types
 
 from amends.adk import current_saga, saga_stage
 from tests.agents.chat import Job, agent, effects, hooks, rehearsed, work
@@ -30,7 +31,7 @@ def warned(caplog):
 
 
 class Coded(BaseAgent):
-    """Runs `code`, which yields a dict to change the state, actions to send them, or an agent or its name to run it."""
+    """Runs `code`, which yields a dict to change the state, actions or content to send, or an agent or its name."""
 
     code: Any
 
@@ -39,6 +40,8 @@ class Coded(BaseAgent):
             if isinstance(each, str | BaseAgent):
                 async for event in (self.find_agent(each) if isinstance(each, str) else each).run_async(ctx):
                     yield event
+            elif isinstance(each, types.Content):
+                yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, content=each)
             else:
                 actions = EventActions(state_delta=each) if isinstance(each, dict) else each
                 yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)

@@ -133,8 +133,12 @@ class World:
         if is_rerun and isinstance(item, int) and item and (name, item) not in self.started:
             self.excuses.add("a model counted a repeated turn as its next iteration")
         self.started.add((name, item))
-        if is_rerun and name in self.hidden and self.case.resume is True and responses and self.turns.get(name) != item:
-            self.excuses.add("a loop from the top continued an unfinished turn with another hidden item")
+        if is_rerun and self.case.resume is True and responses and self.turns.get(name) != item:
+            if name in self.hidden:
+                self.excuses.add("a loop from the top continued an unfinished turn with another hidden item")
+            elif found.restarts.reruns.left.keys() - {name}:
+                # That agent may have been a new turn that chose other items, so equal input no longer proves a turn.
+                self.doubts.add("a loop continued an unfinished turn after an earlier agent had run again")
         self.turns |= {} if responses else {name: item}
         return item
 

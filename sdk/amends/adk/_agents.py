@@ -14,9 +14,19 @@ from google.genai import types
 from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._history import RESTORED, descendants
 from amends.adk._own_steps import judge_skipped, record_steps
+from amends.adk._replays import end_replay
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._tool import declined
-from amends.adk._watcher import SKIP, WAIT, WATCHER, ended_invocation, is_interruption, model_failure, observe
+from amends.adk._watcher import (
+    SKIP,
+    WAIT,
+    WATCHER,
+    ended_invocation,
+    expose_work,
+    is_interruption,
+    model_failure,
+    observe,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
@@ -82,12 +92,15 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
                 async with run.writing:
                     yield without_transfer(event) if run.ctx.node_path else event
                 _expose_stalled(run, stalled, event)
+                _expose_after_callback(run, event)
                 if must_stop or await _must_stop(run):
                     return
     except BaseException as error:
         if not is_interruption(error):
             raise
         run.halted = True
+    finally:
+        end_replay(run)
     await _check_pause(run)
 
 
@@ -97,6 +110,13 @@ def _expose_stalled(run: Run, stalled: dict[str | None, Event], event: Event) ->
         is_other = event.author != calls.author and run.restarts.reruns.active
         if not is_other:
             move_to_end(run.ctx.session.events, stalled.pop(event.branch))
+
+
+def _expose_after_callback(run: Run, event: Event) -> None:
+    """A `before_agent_callback` runs again on a resume. The event of its state change hides an interrupted call."""
+    turn = run.turns.get((event.invocation_id, event.branch, event.author))
+    if turn and event.actions is turn.context.actions and event.author in run.progress.states:
+        expose_work(run, event.author, event.branch)
 
 
 def _move_restored(restored: dict[str, Any], event: Event) -> None:

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from functools import cache
 from typing import TYPE_CHECKING
 
-from amends.adk._inputs import Digests, Input, value_digest
+from amends.adk._inputs import Digests, Input
 from amends.adk._reruns import ADVICE, SAME_ITEMS
 
 if TYPE_CHECKING:
@@ -23,7 +22,6 @@ _SAME_REQUEST = "make request= return the same request again, and leave generate
 _SHOW_ITEM = (
     "write each item to the state before its turn, or yield an agent_state after each turn and continue from it"
 )
-_number_digest = cache(value_digest)
 
 
 @dataclass(slots=True)
@@ -61,9 +59,7 @@ class Turns:
         self.is_alike |= len(fitting) > 1 or given.given in self.inputs or (is_kept and 0 in fitting)
         self.is_alike |= any(number < self.matched for number in fitting)
         others = [each for each in (*recorded, *self.inputs) if not given.fits(each)]
-        positions = set(map(_number_digest, range(len(others) + 2)))
-        rest = {each for each in given.given.items() if each[1] not in positions}
-        self.is_numbered |= any(rest <= each.items() for each in others)
+        self.is_numbered |= any(map(given.fits_without_positions, others))
         self.matched, self.recorded_count = min(fitting, default=self.matched), len(recorded)
         self.inputs.append(given.given)
 

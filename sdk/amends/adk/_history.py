@@ -73,6 +73,10 @@ def is_within(path: str | None, parent: str | None, separator: str = ".") -> boo
     return not parent or f"{path}{separator}".startswith(f"{parent}{separator}")
 
 
+def is_parallel(branch: str | None, other: str | None) -> bool:
+    return not is_within(branch, other) and not is_within(other, branch)
+
+
 def is_under_call(event: Event, call_id: str | None) -> bool:
     """Return whether a node that this tool call started, such as a single-turn sub-agent, wrote the event."""
     return f"@{call_id}." in f"{event.branch}."

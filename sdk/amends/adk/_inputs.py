@@ -6,9 +6,13 @@ constant instructions to a digest. The first event of a turn stores it.
 
 from __future__ import annotations
 
+import json
+import re
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from google.adk.auth.auth_credential import AuthCredential
 
 from amends.adk._history import OWN_STEPS, RESTORED, TEMPORARY, descendants, text_of
 from amends.adk._steps import digest
@@ -22,6 +26,8 @@ if TYPE_CHECKING:
     from google.adk.sessions import Session
 
 Digests = dict[str, str]
+_POSITION = re.compile(r"(?<!\d)0*\d(?!\d)")
+"""A number below 10. Each run of a loop numbers its first turns with these, however long its list is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,16 +40,23 @@ class Input:
         """Return whether a recorded turn got everything that this run has given."""
         return recorded is not None and self.given.items() <= recorded.items()
 
+    def fits_without_positions(self, other: Digests) -> bool:
+        """Return whether another turn got everything that this run has given, except for small numbers."""
+        given = ((key, _pattern(value)) for key, value in self.given.items())
+        return all(not pattern or pattern == _pattern(other.get(key, "")) for key, pattern in given)
+
 
 class Inputs:
     """What each custom agent has written and said.
 
     Attributes:
         unrecorded: The inputs of the turns that have no event yet, by agent.
+        replayed: The state values that this run shows in place of the stored ones. They are no input.
     """
 
     def __init__(self) -> None:
         self.unrecorded: dict[str, Digests] = {}
+        self.replayed: dict[str, object] = {}
         self._earlier: defaultdict[str, Digests] = defaultdict(dict)
         self._written: defaultdict[str, Digests] = defaultdict(dict)
         self._changes: defaultdict[str, set[tuple[str, str]]] = defaultdict(set)
@@ -67,7 +80,7 @@ class Inputs:
         """Note that a custom agent starts."""
         self._texts[agent], self._heard[agent] = [], {}
         if agent not in self._initial:
-            self._initial[agent] = {key: value_digest(value) for key, value in session.state.items()}
+            self._initial[agent] = {key: _input_digest(value) for key, value in session.state.items()}
 
     def has_repeated(self, agent: str) -> bool:
         """Return whether a custom agent has written each value again that its earlier runs left in the state."""
@@ -90,35 +103,55 @@ class Inputs:
             given |= self._written[name]
             texts += self._texts[name][self._heard[name].get(agent.name, 0) :]
             self._heard[name][agent.name] = len(self._texts[name])
-        given |= _without_event(session, self._initial.get(callers[0], {}), callers)
-        given |= {"text": digest(*texts)} if texts else {}
+        given |= _without_event(session, self._initial.get(callers[0], {}), callers, self.replayed)
+        given |= {"text": _input_digest(texts)} if texts else {}
         # Only ADK calls an instruction function, because a call can have effects.
         instructions = (getattr(each, "instruction", None) for each in descendants([agent]))
-        given["instruction"] = digest(*(each for each in instructions if isinstance(each, str)))
+        given["instruction"] = _input_digest([each for each in instructions if isinstance(each, str)])
         return Input(earlier | given, given)
 
 
 def changes_in(event: Event) -> Digests:
     others = {OWN_STEPS, *(event.custom_metadata or {}).get(RESTORED, ())}
     changes = event.actions.state_delta.items()
-    return {f"state:{key}": value_digest(value) for key, value in changes if key not in others and key[:5] != "temp:"}
+    return {f"state:{key}": _input_digest(value) for key, value in changes if key not in others and key[:5] != "temp:"}
 
 
-def _without_event(session: Session, initial: Mapping[str, str], callers: Sequence[str]) -> Digests:
+def _without_event(
+    session: Session, initial: Digests, callers: Sequence[str], replayed: Mapping[str, object]
+) -> Digests:
     """Return the state changes that no event holds: direct assignments, and the `temp:` keys of `callers`."""
     stored = {key: value for each in session.events for key, value in each.actions.state_delta.items()}
     events = (each for each in session.events if each.author not in callers)
     foreign = {key for each in events for key in (each.custom_metadata or {}).get(TEMPORARY, ())}
-    current = {key: value_digest(value) for key, value in session.state.items() if key not in foreign}
+    foreign |= {key for key, value in replayed.items() if session.state.get(key) is value}
+    # ADK itself assigns the credential from a user's answer, and only that run has it.
+    foreign |= {key for key, value in session.state.items() if isinstance(value, AuthCredential)}
+    current = {key: _input_digest(value) for key, value in session.state.items() if key not in foreign}
     return {
         f"state:{key}": value
         for key, value in current.items()
-        if value != initial.get(key) and not (key in stored and value == value_digest(stored[key]))
+        if value != initial.get(key) and not (key in stored and value == _input_digest(stored[key]))
     }
 
 
 def value_digest(value: object) -> str:
+    return digest(_text(value))
+
+
+def _input_digest(value: object) -> str:
+    """Return a value's digest, a colon, and the digest of its pattern: what is left without positions, if anything."""
+    text = _text(value)
+    pattern = _POSITION.sub("", json.dumps(json.loads(text), ensure_ascii=False))  # Escapes contain digits.
+    return f"{digest(text)}:{pattern and digest(pattern)[:8]}"
+
+
+def _pattern(input_digest: str) -> str:
+    return input_digest.partition(":")[2]
+
+
+def _text(value: object) -> str:
     try:
-        return digest(canonical(value))
+        return canonical(value)
     except Exception:  # noqa: BLE001 - an in-memory session can hold any object
-        return digest(type(value).__qualname__)
+        return canonical(type(value).__qualname__)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.adk.agents.llm_agent import LlmAgent
 from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
@@ -34,6 +34,7 @@ from amends.adk._history import (
     ancestors,
     descendants,
     text_of,
+    writes,
 )
 from amends.adk._inputs import Digests, Inputs, changes_in
 from amends.adk._reruns import Reruns
@@ -124,6 +125,8 @@ class Restarts:
         """The input of each recorded turn, by agent and number."""
         self._staged: dict[str, dict[int, list[Event]]] = {}
         """The events of the stages in each recorded turn, by agent and number."""
+        self._outputs: dict[str, dict[int, dict[str, Any]]] = {}
+        """The state changes in each recorded turn, by agent and number."""
         self._entries: Counter[str] = Counter()
         self._requested: list[tuple[_Choice, str]] = []
 
@@ -189,6 +192,7 @@ class Restarts:
         if REPEATED in (event.custom_metadata or {}):
             self._turns.get(author, {}).pop(self._ends[author], None)
             self._staged.get(author, {}).pop(self._ends[author], None)
+            self._outputs.get(author, {}).pop(self._ends[author], None)
         else:
             self._ends[author] += bool(actions.end_of_agent)
         if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
@@ -204,12 +208,13 @@ class Restarts:
                 self._unfinished.pop(name, None)
                 self._turns.pop(name, None)
                 self._staged.pop(name, None)
+                self._outputs.pop(name, None)
                 self.reruns.forget(name)
             for each in self._earlier.values():
                 each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
 
     def _load_turns(self, event: Event, path: Path) -> None:
-        """Read what an event says about the inputs and the stages of the turns around it."""
+        """Read what an event says about the inputs, the stages and the outputs of the turns around it."""
         metadata = event.custom_metadata or {}
         for name, digests in metadata.get(INPUTS, {}).items():
             if (number := self._ends[name]) not in self._turns.setdefault(name, {}):
@@ -219,6 +224,11 @@ class Restarts:
             self.sent.append(event)
             for name in children:
                 self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
+        changes = {
+            key: each for key, each in event.actions.state_delta.items() if key != OWN_STEPS and writes(event, key)
+        }
+        for name in filter(self._turns.get, custom_children(path)):  # An `after_agent_callback` writes after the end.
+            self._outputs.setdefault(name, {}).setdefault(max(self._turns[name]), {}).update(changes)
         if SUPPLIED in metadata:
             self.supplied.update(dict(path))
 
@@ -295,6 +305,11 @@ class Restarts:
     def stages_in(self, agent: str, number: int) -> list[Event]:
         """Return the events of the stages in a recorded turn, numbered as in `turns_of`."""
         return self._staged.get(agent, {}).get(number + self._entries[agent], [])
+
+    def outputs_of(self, agent: str, number: int) -> tuple[dict[str, Any], set[str]]:
+        """Return the state changes of a recorded turn, numbered as in `turns_of`, and the keys of later turns."""
+        outputs, turn = self._outputs.get(agent, {}), number + self._entries[agent]
+        return outputs.get(turn, {}), {key for later, each in outputs.items() if later > turn for key in each}
 
     def take_turn(self, agent: str, number: int) -> None:
         """Remove a recorded turn, so that no later one matches it."""

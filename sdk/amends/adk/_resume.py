@@ -17,7 +17,7 @@ from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDepr
 from google.adk.events import EventActions
 from google.genai import types
 
-from amends.adk._history import REPEATED, USER, ancestors, descendants, text_of, tool_calls
+from amends.adk._history import REPEATED, USER, ancestors, descendants, is_parallel, text_of, tool_calls
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -162,9 +162,12 @@ def hide_repeated_texts(events: list[Event], invocation: str, agent: str, caller
                 events[:] = [each for each in events if each is not event]
 
 
-def expose_call(events: list[Event], calls: list[ToolCall], agent: str, callers: Sequence[str]) -> None:
-    """Move an agent's interrupted call past the events that its restarted custom `callers` have added since."""
-    last = next((each for each in reversed(events) if each.content and each.author not in callers), None)
+def expose_call(
+    events: list[Event], calls: list[ToolCall], agent: str, branch: str | None, callers: Sequence[str]
+) -> None:
+    """Move an agent's interrupted call past the events that callbacks and its custom `callers` have added since."""
+    visible = (each for each in reversed(events) if not is_parallel(each.branch, branch))
+    last = next((each for each in visible if each.content and each.author not in callers), None)
     if (
         last
         and last.author == agent

@@ -25,6 +25,7 @@ from amends.adk._history import CONFIRMATION, STEP, writes
 from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._own_steps import open_turns
+from amends.adk._replays import replay
 from amends.adk._reruns import ADVICE, CODE, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children
 from amends.adk._run import Run, current_run, labels_of
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 
 _Changes = list[tuple[object, object]]
 FOLLOW_UP_WAIT = timedelta(minutes=1)
+_MAX_UNUSED_APPROVALS = 2
 _DIGITS = re.compile(r"\d+")
 _FOLLOW_UP_OPTIONS = {"lookup", *DeferOptions.__optional_keys__}
 
@@ -111,6 +113,8 @@ class SagaStage(BaseAgent):
                 return
             self._check_replay(run, ctx, request)
             ready = self._confirmed(run, ctx, request)
+            if isinstance(ready, Event):
+                self._check_approvals(run)
             event = ready if isinstance(ready, Event) else await self._call(run, ctx, ready)
         except (InvalidInputError, StaleInputError) as error:
             await run.fail(invalid := InvalidInputError(run.redact(f"stage {self.name} did not run: {error}")))
@@ -180,6 +184,16 @@ class SagaStage(BaseAgent):
         if any(step == (each.custom_metadata or {})[STEP] for each in run.restarts.sent):  # A retry repeats a turn.
             run.restarts.reruns.reused.update(open_turns(run))
 
+    def _check_approvals(self, run: Run) -> None:
+        """Refuse to ask a third time. Each answer restarts the custom agents above, which may change the request."""
+        since = takewhile(lambda each: not is_run_of(self, each), reversed(run.history.events()))
+        asked = {call.id for each in since if each.author == self.name for call in each.get_function_calls()}
+        if len(asked) >= _MAX_UNUSED_APPROVALS and (callers := run.restarts.custom_callers(self.name)):
+            advice = SAME_ITEMS if run.is_strict else ADVICE
+            raise AmendsError(
+                f"{callers[-1]} started again, and {self.name} has another request after each approval: {advice}"
+            )
+
     async def _is_repeat(self, run: Run, ctx: InvocationContext, request: Request) -> bool:
         """Return whether a rerun repeats a finished turn's request. The stage then has no event, like a skipped one."""
         reruns = run.restarts.reruns
@@ -190,10 +204,12 @@ class SagaStage(BaseAgent):
         is_approved = self.require_confirmation and isinstance(self._confirmed(run, ctx, request), Request)
         run.asked = asked
         again = cache(lambda: self._request(run, ctx).build())
-        if not await reuse_step(run, request, again, may_be_due=is_approved or not is_own_turn):
+        if not (result := await reuse_step(run, request, again, may_be_due=is_approved or not is_own_turn)):
             if any(each.agent in run.restarts.kept for each in around) and again() == request.build():
                 reruns.add([each.agent for each in around], fact(CODE, self.name, request.call))
             return False
+        if self.output_key:
+            replay(run, self.name, output_delta(self.output_key, result, ctx.session.state))
         if is_own_turn:
             reruns.left[self.name] -= not reruns.is_judged(around[0])
             cancel_turn(run, self.name)
@@ -293,6 +309,7 @@ def _without(run: Run, dropped: set[str]) -> Run:
     events = [each for each in session.events if each.id not in dropped]
     before = {key: value for each in events for key, value in each.actions.state_delta.items()}
     changed = {key for each in session.events if each.id in dropped for key in each.actions.state_delta}
+    changed |= {key for key, value in run.restarts.inputs.replayed.items() if session.state.get(key) is value}
     state = {key: value for key, value in session.state.items() if key not in changed}
     state |= {key: before[key] for key in changed & before.keys()}
     session = session.model_copy(update={"events": events, "state": state})

@@ -191,7 +191,7 @@ class FreshState(Mapping[str, Any]):
 
     def _source(self, key: str, event: Event | None) -> str | None:
         """Return the step whose response a key holds, if that response has sensitive fields."""
-        if key.startswith("temp:") or (event is None and ":" in key):
+        if key.startswith("temp:") or (event is None and ":" in key) or key in self._run.restarts.inputs.replayed:
             return cast("str | None", self._state.get(key + SOURCE))
         write = _last_write(self._all, key + SOURCE)
         return write.actions.state_delta[key + SOURCE] if write and event and event.author != USER else None

@@ -17,6 +17,7 @@ from google.genai import types
 from amends.adk._history import descendants
 from amends.adk._inputs import value_digest
 from amends.adk._own_steps import open_turns
+from amends.adk._replays import end_replay, replay_turn
 from amends.adk._reruns import ADVICE, CODE, MODEL, PROGRESS, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children, is_custom
 from amends.adk._run import written
@@ -85,6 +86,7 @@ async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContex
         if is_equal is not False and _was_supplied(run, agent) and not is_known:
             return False, f"{name} started again, and its input does not show whether its turn is finished: {ADVICE}"
         if is_equal:
+            replay_turn(run, name, number)
             restarts.take_turn(name, number)
             return True, ""
     if name in run.progress.states and fitting and fitting[-1] >= finished:  # ADK continues that turn.
@@ -141,6 +143,7 @@ def _skip(run: Run, agent: BaseAgent, number: int) -> None:
     turns.is_assumed |= is_unchecked if turns.is_declared else run.restarts.reruns.has_steps(agent.name)
     if is_unchecked:
         run.restarts.reruns.skip_unchecked(agent.name)
+    replay_turn(run, agent.name, number)
     run.restarts.pass_turns(agent.name, number)
     run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)
 
@@ -166,10 +169,14 @@ def _forget_ends(run: Run, agent: BaseAgent) -> None:
             run.ctx.end_of_agents.pop(each.name, None)
 
 
-def start_turn(run: Run, agent: BaseAgent) -> None:
-    """Clear what an earlier turn has left in a built-in group. ADK does that only under a `LoopAgent`."""
+def start_turn(run: Run, agent: BaseAgent, branch: str | None) -> None:
+    """Clear what earlier turns have left in the state and in a built-in group. ADK resets only a `LoopAgent`'s."""
     if not (run.ctx.is_resumable and run.restarts.custom_callers(agent.name)):
         return
+    reruns, is_stage = run.restarts.reruns, hasattr(agent, "action")
+    around = reruns.around(custom_children(run.restarts.paths[agent.name]))
+    if not (is_custom(agent) or any(is_stage or reruns.is_judged(each) for each in around)):
+        end_replay(run, branch)  # The turn is new or unfinished.
     if not (is_custom(agent) or isinstance(agent, LlmAgent) or agent.name in run.ctx.agent_states):
         for each in descendants(agent.sub_agents):
             del run.progress.ends[each.name]
@@ -212,11 +219,20 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
     is_distinct = (
         len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1 and not restarts.reruns.left
     )
-    is_planner = is_on_the_way and isinstance(agent, LlmAgent) and not (dict(agent)["tools"] or agent.sub_agents)
+    is_planner = is_on_the_way and _only_plans(run, agent)
     is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or is_planner)
     # A rerun would continue an unfinished turn with another turn's input, so only a position is worth that check.
     is_checked = _was_supplied(run, agent) and (name not in run.progress.states or restarts.doubts.of[name].is_numbered)
     return number, number == finished or (is_only and not is_checked)
+
+
+def _only_plans(run: Run, agent: BaseAgent) -> bool:
+    """Return whether an agent has no tools, or has used none and added no step."""
+    if isinstance(agent, LlmAgent) and not (dict(agent)["tools"] or agent.sub_agents):
+        return True
+    callers = (each.owner for each in run.history.calls() if each.call.name != "exit_loop")
+    has_called = any(run.is_below(each, agent.name) for each in callers)
+    return not (has_called or run.restarts.reruns.has_steps(agent.name) or _was_supplied(run, agent))
 
 
 def has_plugins(run: Run) -> bool:
@@ -317,7 +333,7 @@ def reuse_answers(run: Run, turn: Turn, response: LlmResponse) -> None:
     }:
         keys, found = [_call_digest(each) for each in calls if each.name == tool], dict[str, Any]()
         rerun = reruns.repeating(turns, fact(MODEL, name, keys[0]))
-        if rerun is None or not run.restarts.is_on_the_way(rerun.agent):
+        if rerun is None or not any(map(run.restarts.is_on_the_way, turns[: turns.index(rerun.agent) + 1])):
             continue
         for number, each in enumerate(asked):
             key = _call_digest(each.call)

@@ -23,6 +23,7 @@ from amends.adk._history import (
     Link,
     ancestors,
     descendants,
+    is_parallel,
     is_under_call,
     is_within,
     text_of,
@@ -36,6 +37,7 @@ from amends.adk._own_steps import (
     open_turns,
     record_return,
 )
+from amends.adk._replays import end_replay
 from amends.adk._restarts import is_custom
 from amends.adk._resume import expose_call, expose_turn, hide_repeated_texts, is_loop, progress_in, restore_input
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
@@ -87,9 +89,7 @@ class Watcher(BasePlugin):
             callers = run.restarts.custom_callers(agent.name)
             if run.ctx.is_resumable and isinstance(agent, LlmAgent) and callers:
                 hide_repeated_texts(run.ctx.session.events, run.ctx.invocation_id, agent.name, callers)
-                expose_call(run.ctx.session.events, run.history.calls(), agent.name, callers)
-                if run.restarts.reruns.left and agent.name in run.progress.states:
-                    expose_turn(run.ctx.session.events, run.history.calls(), agent.name)
+                expose_work(run, agent.name, callback_context.branch)
         elif marker is SKIP:
             _exit_loop(run, agent, callback_context)
         return marker
@@ -103,6 +103,8 @@ class Watcher(BasePlugin):
             return
         turn.ended, is_direct = True, _is_direct(run, callback_context)
         agent_ended(run, agent, callback_context.actions)
+        if is_direct and not run.restarts.custom_callers(agent.name):
+            end_replay(run, callback_context.branch)
         if is_direct:
             await record_return(run, agent)
         if isinstance(agent, LlmAgent) and turn.streaming and not run.live:
@@ -176,6 +178,13 @@ class Watcher(BasePlugin):
 
 
 WATCHER = Watcher("amends")
+
+
+def expose_work(run: Run, agent: str, branch: str | None) -> None:
+    """Move an agent's unfinished work to the end of the session, where ADK looks for it."""
+    expose_call(run.ctx.session.events, run.history.calls(), agent, branch, run.restarts.custom_callers(agent))
+    if run.restarts.reruns.left and agent in run.progress.states:
+        expose_turn(run.ctx.session.events, run.history.calls(), agent)
 
 
 def observe(run: Run, event: Event) -> str:
@@ -288,7 +297,7 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     if marker is not None:
         cancel_turn(run, agent.name)
     else:
-        start_turn(run, agent)
+        start_turn(run, agent, context.branch)
     detour = run.restarts.enter(agent.name)
     if reason := reason or ("" if run.is_strict else detour):
         await run.fail(reason)
@@ -332,8 +341,7 @@ def _hold(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
         return WAIT
     for each in questions:
         branch = (each.caller or each).event.branch
-        is_parallel = not is_within(branch, context.branch) and not is_within(context.branch, branch)
-        if not (is_parallel or is_transfer or run.is_below(each.owner, agent.name)):
+        if not (is_parallel(branch, context.branch) or is_transfer or run.is_below(each.owner, agent.name)):
             run.halted = True  # A custom agent has ignored the pause.
             return WAIT
     return None

@@ -1,0 +1,159 @@
+"""A custom agent that starts again sees what its first run saw, and reaches the point where it stopped."""
+
+import json
+from itertools import count
+
+import pytest
+from google.adk.agents import LlmAgent, LoopAgent, ParallelAgent
+from google.adk.tools import FunctionTool
+from google.genai import types
+
+from amends.adk import saga_stage, saga_tool
+from tests.agents.apps import login
+from tests.agents.chat import Job, agent, effects, hooks, rehearsed, sign, work
+from tests.agents.test_comparisons import Scripted
+from tests.agents.test_inputs import capture, hold, pause
+from tests.agents.test_items import finish, is_rolled_back, worker
+from tests.agents.test_reruns import Reader, may_crash
+from tests.agents.test_restarts import FORMS, Coded, buying
+from tests.agents.test_stages import COMMITTED, UNPROVEN
+
+pytestmark = pytest.mark.slow
+
+
+def writer(name, text, **options):
+    return LlmAgent(name=name, model=Scripted(script=lambda: [types.Part(text=text())]), output_key="plan", **options)
+
+
+def in_turn(*children, name="buyer"):
+    async def code(state):
+        for each in children:
+            yield each
+
+    return Coded(name=name, code=code, sub_agents=list(children))
+
+
+@pytest.mark.parametrize(("resume", "shows_item"), [(True, True), ("rerun", True), (True, False)])
+@rehearsed
+async def test_loop_reads_the_output_of_each_skipped_turn(chat, resume, shows_item):
+    current = []
+
+    async def code(state):
+        names = []
+        for item in "abc":
+            current.append(item)
+            yield {"item": item if shows_item else ""}
+            yield "work"
+            names.append(state["result"]["name"])
+        yield {"names": names}
+
+    hooks["c"], child = chat.kill, saga_stage(work, request=lambda state: Job(current[-1]), output_key="result")
+    status, _ = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=[child]), resume=resume))
+    assert (status, chat.state["names"]) == ("committed" if shows_item else "unproven", [*"abc"])
+
+
+@rehearsed
+async def test_stage_does_not_read_the_plan_of_a_later_item(chat):
+    async def code(state):
+        for item in "ab":
+            for each in ({"item": item}, "planner", "work"):
+                yield each
+
+    children = [writer("planner", lambda: json.dumps({"name": chat.state["item"]})), saga_stage(work, input_key="plan")]
+    hooks["b"] = chat.kill
+    outcome = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=children)))
+    assert (outcome, effects) == (COMMITTED, [*"ab"])
+
+
+@rehearsed
+async def test_skipped_turn_keeps_its_own_secret(chat):
+    async def code(state):
+        for item in "ab":
+            for each in ({"item": item}, "hold", "capture"):
+                yield each
+
+    holding = saga_stage(hold, request=lambda state: Job(state["item"]), output_key="held", read_only=True)
+    hooks["held token-b"] = chat.kill
+    children = [holding, saga_stage(capture, input_key="held", compensation=capture)]
+    outcome = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=children)))
+    assert (outcome, effects) == (COMMITTED, ["held token-a", "held token-b"])
+
+
+@rehearsed
+async def test_skipped_planner_does_not_undo_a_correction(chat):
+    async def code(state):
+        yield "planner"
+        if not state.get("checked"):
+            yield {"checked": True, "plan": "corrected"}
+        yield "asking"
+        effects.append(state["plan"])
+
+    buyer = Coded(name="buyer", code=code, sub_agents=[writer("planner", lambda: "first"), pause()])
+    assert (await finish(chat, chat.sequence(buyer)), effects[-1]) == (COMMITTED, "corrected")
+
+
+@pytest.mark.parametrize("resume", FORMS)
+@pytest.mark.parametrize("place", ["text", "state"])
+@rehearsed
+async def test_numbered_text_does_not_identify_an_item(chat, resume, place):
+    current, done = [], set()
+
+    async def code(state):
+        for number, item in enumerate([each for each in "abcd" if each not in done], 1):
+            current.append(item)
+            yield types.ModelContent(f"item {number}") if place == "text" else {"progress": [f"item {number} of many"]}
+            yield "worker"
+            done.add(item)
+            await may_crash(item)
+
+    hooks["b"], buyer = chat.kill, Coded(name="buyer", code=code, sub_agents=[worker(current, "function")])
+    assert await finish(chat, chat.sequence(buyer, resume=resume)) == UNPROVEN
+
+
+@rehearsed
+async def test_approval_does_not_repeat_the_revisions_of_a_draft(chat):
+    drafts = count()
+    loop = LoopAgent(name="loop", max_iterations=2, sub_agents=[writer("reviser", lambda: f"draft {next(drafts)}")])
+    publish = saga_stage(work, request=lambda state: Job(state["plan"]), require_confirmation=True)
+    assert (await finish(chat, chat.sequence(in_turn(loop, publish))), effects) == (COMMITTED, ["draft 1"])
+
+
+@rehearsed
+async def test_planner_that_runs_after_each_approval_rolls_back(chat):
+    drafts = count()
+    planner = writer("planner", lambda: f"draft {next(drafts)}", instruction=lambda context: "Plan.")
+    publish = saga_stage(work, request=lambda state: Job(state["plan"]), require_confirmation=True)
+    assert is_rolled_back(await finish(chat, chat.sequence(in_turn(planner, publish))))
+    assert len(chat.questions) == 2
+
+
+@pytest.mark.parametrize("place", ["sequence", "custom", "parallel"])
+@rehearsed
+async def test_callback_that_changes_the_state_does_not_hide_an_interrupted_call(chat, place):
+    def count_starts(callback_context):
+        callback_context.state["starts"] = callback_context.state.get("starts", 0) + 1
+
+    def buyer(item):
+        options = {"tools": [saga_tool(work)], "before_agent_callback": count_starts}
+        return LlmAgent(name=item, model=Reader(), instruction=f"Buy {item}.", **options)
+
+    hooks["a"], children = chat.kill, [buyer("a"), buyer("b")]
+    if place != "sequence":
+        children = [in_turn(*children) if place == "custom" else ParallelAgent(name="both", sub_agents=children)]
+    assert (await finish(chat, chat.sequence(*children)), sorted(effects)) == (COMMITTED, [*"ab"])
+
+
+@rehearsed
+async def test_credential_of_a_later_agent_is_no_input(chat):
+    signing_in = agent("signing_in", ("login", {"name": "key"}), tool=login)
+    root = chat.sequence(in_turn(in_turn(buying("tea"), name="inner"), signing_in))
+    assert (await finish(chat, root), effects) == (COMMITTED, ["tea"])
+
+
+@rehearsed
+async def test_finished_inner_agent_does_not_ask_again(chat):
+    signing = LlmAgent(
+        name="signing", model=Reader(first="sign"), tools=[FunctionTool(sign, require_confirmation=True)]
+    )
+    root = chat.sequence(in_turn(in_turn(signing, name="inner"), pause()))
+    assert (await finish(chat, root), effects, len(chat.questions)) == (COMMITTED, ["sign"], 2)
