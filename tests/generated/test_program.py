@@ -37,7 +37,10 @@ def test_shrinker_keeps_only_what_the_failure_needs():
     def fails(scenario):
         return any(step.lookup == "explicit" for saga in scenario.sagas for step in saga.steps)
 
-    large = next(filter(fails, map(draw_scenario, range(100))))
+    def is_plain(scenario):  # a static participant's name and guard cannot shrink one at a time
+        return all(step.participant != "legacy" for saga in scenario.sagas for step in saga.steps)
+
+    large = next(filter(fails, filter(is_plain, map(draw_scenario, range(100)))))
     (saga,) = shrink(large, fails).sagas
     assert shrink(large, fails) == Scenario(
         large.seed, (Saga(saga.name, (Step(saga.steps[0].name, lookup="explicit"),)),)

@@ -2,12 +2,14 @@
 
 import asyncio
 import base64
-import sqlite3
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import grpc
 import pytest
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy import NullPool, create_engine
 
 from amends import Committed, Compensated, ParticipantServer, Saga, Service
 from amends._batching import SMALL_REQUEST_HEADER
@@ -19,7 +21,7 @@ from amends_coordinator.grpc_api.errors import status_of
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder
 from amends_coordinator.grpc_api.servicers import reading, starting
 from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ledger.sql.migrate import VERSION_TABLE
+from amends_coordinator.ledger.sql.migrations.versions import revision_0015
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput, UndoRequest
 from tests.support.api.whole_sagas import saga_with_rows
 from tests.support.scenarios.coordinator import embedded_coordinator
@@ -265,7 +267,7 @@ async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, m
     encoders, create = [], SagaEncoder.__init__
 
     def recording(self, *arguments, **options):
-        encoders.append((self, saga_with_rows(*arguments, **options)))
+        encoders.append((self, saga_with_rows(*arguments, ledger_name=options["ledger_name"])))
         create(self, *arguments, **options)
 
     async with serving(tmp_path) as coordinator:
@@ -309,9 +311,10 @@ async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit,
     async with serving(tmp_path, ledger_url=f"sqlite:///{path}") as coordinator:
         await coordinator.client.start(saga, given, saga_id="old")
     if predates_limit:
-        with closing(sqlite3.connect(path)) as connection, connection:
-            connection.execute("ALTER TABLE amends_compatibility DROP COLUMN unlimited_until")
-            connection.execute(f"UPDATE {VERSION_TABLE} SET version_num = '0014'")
+        engine = create_engine(f"sqlite:///{path}", poolclass=NullPool)
+        with engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
+            connection.exec_driver_sql("ALTER TABLE amends_compatibility DROP COLUMN unlimited_until")
+            revision_0015.upgrade()
     async with serving(tmp_path, ledger_url=f"sqlite:///{path}", saga_limit_bytes=LIMIT) as coordinator:
         handle = await coordinator.client.start(saga, given, saga_id="old")
         await handle.signal("go", ScenarioOutput())

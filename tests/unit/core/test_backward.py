@@ -138,7 +138,9 @@ def test_not_found_with_executed_no_proves_nothing() -> None:
           saga COMPENSATING, OUTCOME_UNKNOWN of reserve
           call reserve compensation #1
         reserve compensation NOT_FOUND executed=no
-          reserve compensation waits until 6s
+          reserve compensation PARKED
+          saga COMPENSATION_FAILED
+          dead letter: reserve compensation BUDGET_SPENT
         """,
     )
 

@@ -106,7 +106,7 @@ async def test_mistakes_are_named_and_create_nothing(client, store):
     for message, options in {
         "SAGA_NOT_FOUND": {},
         "idle_timeout is required": {"create": True, "timeout": timedelta(days=1)},
-        "^timeout is required": {"create": True, "idle_timeout": timedelta(days=1)},
+        "^saga_timeout is required": {"create": True, "idle_timeout": timedelta(days=1)},
         "30 days|2592000": {"create": True, **TIMEOUTS, "timeout": timedelta(days=31)},
         "pass a timedelta": {"create": True, **TIMEOUTS, "idle_timeout": 5},
         "create must be a bool": {"create": "no", **TIMEOUTS},
