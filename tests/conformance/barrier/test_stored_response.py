@@ -1,5 +1,6 @@
 """After a lost reply, a function step's compensation gets the response that the barrier stored (S4)."""
 
+import logging
 import uuid
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -14,7 +15,7 @@ from sqlalchemy import NullPool, create_engine, event
 from sqlalchemy.orm import sessionmaker
 
 import amends.django
-from amends import Compensated, Guarantee, Rejected, Saga, Service, barrier
+from amends import Compensated, Guarantee, Rejected, Saga, Service, barrier, current_step
 from amends.participant._dispatch import functions, stored_responses
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_rig import django_rig_at
@@ -245,3 +246,117 @@ async def test_a_compensation_that_ignores_the_response_needs_no_barrier(sqlite_
         async with process(service, Seat("a")) as call:
             assert await call(direction) == "OK"
     assert undone == [Seat("a")]
+
+
+UNDONE = []
+
+
+def undo(what):
+    UNDONE.append(what)
+
+
+def by_key(request: Seat, held: Held | None) -> None:
+    if held is None:
+        undo(current_step().action_key)
+    else:
+        undo(held.number)
+
+
+def by_request(request: Seat, held: Held | None) -> None:
+    undo(held.number if held else request.seat)
+
+
+def finds_it(request: Seat, held: Held | None) -> None:
+    held = held or Held(len(request.seat))
+    if held is not None:
+        undo(held.number)
+
+
+def only_logs_it(request: Seat, held: Held | None) -> None:
+    logging.getLogger(__name__).info("undoing %s", held)
+    undo(request.seat)
+
+
+def by_key_beside_a_barrier(request: Seat, held: Held | None) -> None:
+    key = current_step().action_key
+    if not held:
+        undo(key)
+        return
+    with unit_of_work():
+        undo(held.number)
+
+
+def returns_for_another_reason(request: Seat, held: Held | None) -> None:
+    if request.seat == "a":
+        undo("a")
+        return
+    with barrier.transaction(DATABASE.sessions):
+        if held is not None:
+            undo(held.number)
+
+
+def works_before_its_block(request: Seat, _: Held | None) -> None:
+    undo(request.seat)
+    with unit_of_work():
+        pass
+
+
+def logs_and_returns(request: Seat, held: Held | None) -> None:
+    if held is None:
+        logging.getLogger(__name__).info("nothing to undo for %s", current_step().action_key)
+        return
+    undo(held.number)
+
+
+def skips_a_part(request: Seat, held: Held | None) -> None:
+    for number in [held.number] if held else []:
+        undo(number)
+    str(request)
+
+
+def keeps_books_and_returns(request: Seat, held: Held | None) -> None:
+    if held is None:
+        str(request)
+        return
+    with unit_of_work():
+        undo(held.number)
+
+
+def passes_it_on(request: Seat, held: Held | None) -> None:
+    logs_and_returns(request, held)
+
+
+WORKING = [by_key, by_request, finds_it, only_logs_it, by_key_beside_a_barrier, returns_for_another_reason]
+SKIPPING = [logs_and_returns, skips_a_part, keeps_books_and_returns, passes_it_on]
+
+
+@pytest.mark.parametrize("release", [*WORKING, works_before_its_block, *SKIPPING])
+async def test_after_a_restart_a_compensation_succeeds_if_it_undoes_the_work(sqlite_url, release):
+    DATABASE.sessions = sessionmaker(create_engine(sqlite_url, poolclass=NullPool))
+    service = Service("stored.Styles")
+    UNDONE.clear()
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        with unit_of_work():
+            return Held(1)
+
+    hold.compensate(release)
+    for direction in ("action", "compensation"):
+        async with process(service, Seat("a")) as call:
+            status = await call(direction)
+    assert (status.split()[0], len(UNDONE)) == (("INTERNAL", 0) if release in SKIPPING else ("OK", 1))
+
+
+@pytest.mark.parametrize(("release", "restarted"), [(by_key, False), (by_key, True), (logs_and_returns, False)])
+async def test_a_step_without_the_barrier_in_a_service_that_declares_it(release, restarted):
+    service = Service("stored.Mixed", guarantee=Guarantee.BARRIER)
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        raise TimeoutError
+
+    hold.compensate(release)
+    async with process(service, Seat("a")) as call:
+        assert restarted or (await call("action")).startswith("UNKNOWN")
+        assert await call("compensation") == "OK"

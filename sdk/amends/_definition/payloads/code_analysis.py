@@ -239,6 +239,14 @@ def may_use(function: object, names: Mapping[str, Collection[str]]) -> bool:
     return False
 
 
+def may_use_through(given: Any, names: Mapping[str, Collection[str]], used: set[str]) -> bool:
+    """Like `may_use`, for the part of a function's code that has the names `used`."""
+    function = _unbound(inspect.unwrap(given))
+    return function is None or any(
+        may_use(each, names) for value in _referred(function, used) for each in (value, *_members(value, used))
+    )
+
+
 def reads_last_argument(given: object) -> bool:
     """Return whether a function may use its last positional argument."""
     function = _unbound(given)

@@ -5,8 +5,8 @@ The function takes the response as an argument, but only its body names the barr
 1. If this process knows where the action's barrier is, it reads the response before it calls the function.
 2. Otherwise the function starts with None. If its barrier then finds a response, the barrier rolls back and exits the
    function, which starts again with that response.
-3. If the function ends on an unproven None without opening a barrier, and its step seems to use one, the call fails,
-   because work may remain.
+3. If the function may have skipped work on an unproven None, opened no barrier, and its step seems to use one, the call
+   fails, because work may remain.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ import logging
 import sys
 import threading
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from amends._definition.options import Guarantee
-from amends._definition.payloads.code_analysis import may_use, reads_last_argument
+from amends._definition.payloads import codec_of
+from amends._definition.payloads.code_analysis import may_use, may_use_through, reads_last_argument
 from amends._payload_marks import HEADER, attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
+from amends.participant._dispatch.missing_responses import may_skip_on_none
 from amends.participant._guards import Decided
 from amends.participant.context import ActionTarget, current_step
 from amends.participant.errors import NotDone, NotInStep, Rejected
@@ -56,7 +58,7 @@ class StoredResponses:
     def __init__(self, step: FunctionStep[Any, Any]) -> None:
         self._step = step
         self._lock = threading.Lock()
-        self._readers: dict[object, ActionReader] = {}
+        self._readers: dict[object, ActionReader | None] = {}  # None: that call opened no barrier
         self._latest: ActionReader | None = None
         self._varies = False  # The action has used several databases, so the latest says nothing about other keys.
 
@@ -72,10 +74,12 @@ class StoredResponses:
         try:
             return await behaviour(request, context)
         finally:
-            if (step := _served_step()) is not None and (reader := step.state.action_reader) is not None:
+            if (step := _served_step()) is not None:
                 with self._lock:
-                    self._varies |= self._latest is not None and self._latest.source != reader.source
-                    self._latest = self._readers[step.ledger_key] = reader
+                    if (reader := step.state.action_reader) is not None:
+                        self._varies |= self._latest is not None and self._latest.source != reader.source
+                        self._latest = reader
+                    self._readers[step.ledger_key] = reader or self._readers.get(step.ledger_key)
                     if len(self._readers) > REMEMBERED_ACTIONS:
                         del self._readers[next(iter(self._readers))]
 
@@ -85,7 +89,7 @@ class StoredResponses:
             return await behaviour(both, context)
         state, never_ran = step.state, await self._read_action(step)
         if not _has_found(step):
-            state.restarts_with_action = True
+            state.restarts_with_action = self._needs_stored_action()
             try:
                 result = await behaviour(_copy(both), context)
             except (Decided, NotDone, Exception) as error:
@@ -100,6 +104,11 @@ class StoredResponses:
                     return self._fail(context) if skipped else result
             state.restarts_with_action, state.writes = False, None  # This is like a new attempt.
         return await behaviour(_completed(both, step), context)
+
+    def _needs_stored_action(self) -> bool:
+        """Return whether a restart could give the function other values. A validated request is stored too."""
+        codec = codec_of(self._step.request)
+        return (codec is not None and codec.validates) or reads_last_argument(self._step.compensation_function)
 
     async def _read_action(self, step: StepContext) -> bool | None:
         """Set the step's `stored_action` if there is one. Return whether the action has not happened and never will.
@@ -119,15 +128,22 @@ class StoredResponses:
     def _may_have_skipped(self, step: StepContext, *, never_ran: bool | None) -> bool:
         """Return whether the compensation may have left work in place because it got None."""
         function = self._step.compensation_function
-        if never_ran or step.state.guard is not None:
+        if never_ran or step.state.guard is not None or function is None:
             return False
-        if may_use(function, _BARRIERS):
+        return self._may_have_barrier(step, never_ran=never_ran) and may_skip_on_none(
+            function, partial(may_use_through, function, _BARRIERS)
+        )
+
+    def _may_have_barrier(self, step: StepContext, *, never_ran: bool | None) -> bool:
+        if may_use(self._step.compensation_function, _BARRIERS):
             return True
         # A compensation without a barrier handles None in its own way, unless a stored response may be hidden from it.
-        if never_ran is not None or not reads_last_argument(function):
+        if never_ran is not None:
             return False
         if self._latest is not None or may_use(self._step.function, _BARRIERS):
             return True
+        if step.ledger_key_of_action in self._readers:  # The action ran here without a barrier.
+            return False
         # The code may find its barrier at run time. A service may also implement the guarantee itself, or over HTTP.
         is_loaded = any(path in sys.modules for path in _BARRIERS)
         return self._step.service.guarantee is Guarantee.BARRIER and is_loaded and step.state.writes is None
