@@ -4,6 +4,8 @@ import asyncio
 import os
 import runpy
 import sys
+import time
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -186,3 +188,19 @@ def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
         0,
         False,
     )
+
+
+async def test_async_handler_that_blocks_the_loop_is_named(url, caplog):
+    service = amends.Service("mistakes.Blocking")
+
+    @service.step
+    async def stall(order: Order) -> None:
+        if amends.current_step().attempt == 1:
+            time.sleep(0.5)  # noqa: ASYNC251
+
+    saga = Saga("stall", input=Order)
+    saga.pivot("stall", stall(saga.input), timeout=timedelta(seconds=0.25))
+    async with amends.embedded(url, services=[service]) as client:
+        await client.run(saga, Order(), saga_id="s-1")
+    assert "async handler of mistakes.Blocking/Stall ended" in caplog.text
+    assert "(key s-1/stall/action, attempt 1)" in caplog.text

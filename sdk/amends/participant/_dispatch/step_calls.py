@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("amends.participant")
 
 PROPAGATED = (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit)
+LATE_S = 0.1
+"""A cancelled handler may take this long to end without a warning."""
 
 
 class MalformedStepError(Exception):
@@ -196,7 +198,27 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
             return returned
         if call.method.sync:
             raise _not_async(call, returned)
-        return await returned
+        timeout_s = None if step is None else step.time_remaining()
+        if timeout_s is None:
+            return await returned
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        try:
+            return await returned
+        finally:
+            if (late_s := loop.time() - deadline_s) > LATE_S:
+                _warn_of_blocked_loop(call, step, late_s)
+
+
+def _warn_of_blocked_loop(call: Call, step: StepContext | None, late_s: float) -> None:
+    """A timeout cancels an async handler at once, unless the loop cannot run."""
+    log.warning(
+        "the async handler of %s ended %.1f s after its timeout%s, so it or other code may have blocked the event "
+        "loop: put blocking calls in a sync handler (`def`), which runs in a thread",
+        call.method.name,
+        late_s,
+        _log_suffix(step),
+    )
 
 
 def _not_async(call: Call, returned: Awaitable[object]) -> TypeError:
