@@ -63,7 +63,7 @@ def send(
     Raises:
         HttpRejected: The response matches `rejected`.
         TryLater: There was no connection, or the status is 429.
-        WiringFault: The URL is invalid, the status is 401, 403 or 407, or an action writes in a barrier's transaction.
+        WiringFault: The URL is invalid, the status is 401, 403 or 407, or the step's barrier cannot guard the write.
         HttpOutcomeUnknownError: Anything else happened, or the request failed after another write of this step.
         NotInStep: No step is running, and `effect` is not given.
         TypeError: An argument has the wrong type. Nothing was sent.
@@ -104,9 +104,14 @@ class _StepScope:
                 writes = step.state.writes = Writes()
         self.writes = writes
 
-    @property
-    def forbids_writes(self) -> bool:
-        return self._step.state.forbids_remote_writes
+    def obstacle_to_writes(self) -> str | None:
+        """Say why a barrier would lose track of a write, if it would."""
+        state = self._step.state
+        if state.forbids_remote_writes:
+            return "a barrier's transaction cannot roll it back"
+        if state.guard is None and state.needs_row is not None and state.needs_row():
+            return "the barrier of this step's compensation or lookup would have no record of it"
+        return None
 
     def remaining_s(self) -> float | None:
         if self._step.state.answered:
@@ -129,12 +134,13 @@ class _StepScope:
 class _EffectScope:
     """The block of a client-driven effect. Nothing retries it, so a request that did not run rejects it."""
 
-    forbids_writes = False
-
     def __init__(self, effect: SagaEffect[Any]) -> None:
         self._effect, self.direction, self.key_uuid = effect, Direction.ACTION, effect.key_uuid
         with _lock:
             self.writes = _writes_of_effects.setdefault(effect, Writes())
+
+    def obstacle_to_writes(self) -> str | None:
+        return None
 
     def remaining_s(self) -> float | None:
         if self.writes.closed:
@@ -191,10 +197,10 @@ class _Call:
         timeout_s = self._scope.remaining_s()
         if self._url is None:
             return invalid_url(self._method)
-        if self._write is not None and self._scope.forbids_writes:
+        if self._write is not None and (obstacle := self._scope.obstacle_to_writes()):
             return WiringFault(
-                f"{self._what} was not sent, because a barrier's transaction cannot roll it back: use barrier.effect "
-                "or amends.django.effect, give it its own step, or pass read_only=True if it changes nothing"
+                f"{self._what} was not sent, because {obstacle}: use barrier.effect or amends.django.effect, "
+                "give it its own step, or pass read_only=True if it changes nothing"
             )
         if timeout_s is not None and timeout_s <= 0:
             return TryLater(f"{self._what} was not sent: the step's deadline has passed")

@@ -78,12 +78,14 @@ async def test_transaction_may_read_and_may_write_where_nothing_is_undone(api, c
 
 @pytest.mark.parametrize("form", [0, 1], ids=["transaction", "effect"])
 async def test_write_before_the_block_is_refused_and_recorded(api, client, blocks, form):
+    """The compensation finds its barrier at run time, so the SDK cannot refuse the write in advance."""
+
     def action():
         send(client, "POST", "/bookings")
         with blocks[form]():
             raise Rejected("no")
 
-    async with serve(client, action, blocks[1]) as call:
+    async with serve(client, action, lambda: blocks[1]()) as call:  # noqa: PLW0108
         refusal = await call("action")
         assert (await call("compensation"), api.bookings) == ("OK", set())
     assert "before the barrier was opened" in refusal
@@ -100,3 +102,20 @@ async def test_rejection_after_a_write_in_an_effect_is_undone(api, client, block
         refusal = await call("action")
         assert (await call("compensation"), api.bookings) == ("OK", set())
     assert refusal.startswith("UNKNOWN")
+
+
+@pytest.mark.parametrize("saves", [False, True])
+async def test_write_whose_lost_reply_would_leave_no_row_is_not_sent(api, client, blocks, saves):
+    """The action would never reach a block, so the compensation's barrier would skip the undo."""
+    api.script += [after_work(reset)]
+
+    def action():
+        send(client, "POST", "/bookings")
+        if saves:
+            with blocks[0]():
+                pass
+
+    async with serve(client, action, blocks[0]) as call:
+        refusal = await call("action")
+        assert (await call("compensation"), api.bookings) == ("OK", set())
+    assert "use barrier.effect" in refusal

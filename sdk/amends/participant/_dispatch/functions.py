@@ -9,7 +9,7 @@ import logging
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from concurrent import futures
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -31,8 +31,8 @@ from amends._payload_marks import (
     with_accepted_request,
 )
 from amends.errors import UnreadablePayloadError, WrongMessageError
-from amends.participant._dispatch.stored_responses import StoredResponses
-from amends.participant.context import Direction, current_step
+from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
+from amends.participant.context import Direction, StepKind, current_step
 from amends.participant.errors import NotInStep, Rejected
 
 if TYPE_CHECKING:
@@ -99,10 +99,13 @@ class _Calls:
         self._step, self._codec = step, codec_of(step.request)
         self._accepted: dict[tuple[str, str, bytes], bytes] = {}
         self._lock = threading.Lock()
+        self._relies_on_row = cache(partial(relies_on_row, step))
 
     def action(self, message: Message) -> _Invocation:
         step = _current_step()  # Any step can serve as the compensation or lookup of another.
         is_action = step is None or step.direction is Direction.ACTION
+        if step is not None and is_action and step.kind in {StepKind.COMPENSATABLE, StepKind.PIVOT}:
+            step.state.needs_row = self._relies_on_row
         request, accepted = self._request(message, Reading.ACTION if is_action else Reading.UNDO)
         return _Invocation((request,), partial(self._response, accepted))
 

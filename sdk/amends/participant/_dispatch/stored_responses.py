@@ -51,6 +51,13 @@ _BARRIERS = {
     "amends.django._blocks": ("Atomic", "EffectBlock"),  # a decorator holds an instance
 }
 
+_LOOKUPS = {"amends.barrier": ("lookup", "effect"), "amends.django": ("lookup", "alookup", "effect")}
+
+
+def relies_on_row(step: FunctionStep[Any, Any]) -> bool:
+    """Return whether the step's compensation or lookup may take a missing barrier row for an action that never ran."""
+    return may_use(step.compensation_function, _BARRIERS) or may_use(step.lookup_function, _LOOKUPS)
+
 
 class StoredResponses:
     """Wraps the action and the compensation of one step."""
