@@ -263,7 +263,13 @@ def by_key(request: Seat, held: Held | None) -> None:
 
 
 def by_request(request: Seat, held: Held | None) -> None:
-    undo(held.number if held else request.seat)
+    try:
+        if isinstance(held, Held):
+            undo(held.number)
+            return
+        undo(request.seat)
+    except KeyError:
+        return
 
 
 def finds_it(request: Seat, held: Held | None) -> None:

@@ -70,9 +70,7 @@ class _Work:
     def _add(self, node: ast.AST) -> bool:
         match node:
             case ast.If(test, body, orelse):
-                if (truth := self._test(test)) is not None:
-                    return self.follow(body if truth else orelse)
-                return self.follow(body) & self.follow(orelse)
+                return self._follow_if(test, body, orelse)
             case ast.IfExp(test, body, orelse):
                 truth = self._test(test)
                 self._add_all([body, orelse] if truth is None else [body if truth else orelse])
@@ -83,6 +81,9 @@ class _Work:
                     self._add_all(items)
                     return self.follow(body)
                 self.nodes.add(node)  # It was not entered, so its body cannot have skipped anything.
+            case ast.Try(body, handlers, orelse, finalbody):
+                leaves = [self.follow(body + orelse), *(self.follow(each.body) for each in handlers)]
+                return self.follow(finalbody) or all(leaves)
             case ast.Raise():
                 return True
             case ast.Expr(ast.Call(called) | ast.Await(ast.Call(called))) if _names([called]) & _REPORTS:
@@ -93,6 +94,11 @@ class _Work:
                 self._add_all(ast.iter_child_nodes(node))
                 return isinstance(node, ast.Return)
         return False
+
+    def _follow_if(self, test: ast.expr, body: list[ast.stmt], orelse: list[ast.stmt]) -> bool:
+        if (truth := self._test(test)) is not None:
+            return self.follow(body if truth else orelse)
+        return self.follow(body) & self.follow(orelse)
 
     def _add_all(self, nodes: Iterable[ast.AST]) -> None:
         for each in nodes:
@@ -107,6 +113,10 @@ class _Work:
                 return not self._is_none
             case ast.Compare(ast.Name(name), [operator], [ast.Constant(None)]) if name == self._response:
                 return self._is_none == isinstance(operator, ast.Is | ast.Eq)
+            case ast.Call(ast.Name("isinstance"), [ast.Name(name), ast.Name() | ast.Attribute()]) if (
+                name == self._response
+            ):
+                return not self._is_none
             case ast.UnaryOp(ast.Not(), operand):
                 return None if (truth := self._test(operand)) is None else not truth
             case ast.BoolOp(operator, values):
