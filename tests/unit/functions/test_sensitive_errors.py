@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -147,6 +147,59 @@ def test_validator_of_the_whole_object():
         *(error_of(Login, password=SECRET, user=each) for each in ("same", "a")),
     ):
         assert "1984" not in text
+
+
+@dataclass
+class Birth:
+    count: int
+    born: str = field(repr=False)
+
+    def __str__(self):
+        return self.born
+
+    def __len__(self):
+        return int(self.born)
+
+    @cached_property
+    def day(self):
+        return date.fromisoformat(self.born)
+
+    def check_count(self):
+        if self.count < 1:
+            raise ValueError(f"count must be positive, got {self.count}")
+
+
+@pytest.mark.parametrize(
+    ("name", "hook", "expected"),
+    [
+        ("Cached", lambda self: self.day, "hidden"),
+        ("Printed", lambda self: int(f"{self}"), "hidden"),
+        ("Formatted", lambda self: int("{.born}".format(self)), "hidden"),  # noqa: UP032 - names no field
+        ("Measured", lambda self: len(self), "hidden"),  # noqa: PLW0108 - a hook must be a function
+        ("Counted", lambda self: self.check_count(), "count must be positive, got 0"),
+    ],
+)
+def test_validator_that_reads_a_field_indirectly(name, hook, expected):
+    cls = dataclass(type(name, (Birth,), {"__post_init__": hook, "__module__": __name__}))
+    text = error_of(cls, count=0, born=SECRET)
+    assert expected in text
+    assert "1984" not in text
+
+
+def test_model_validator_that_builds_a_model_with_the_same_field_name():
+    class Account(BaseModel):
+        user: Annotated[str, AfterValidator(reformatted)]
+
+    class Signup(BaseModel):
+        user: str
+        born: str = Field(repr=False)
+
+        @model_validator(mode="after")
+        def has_account(self):
+            Account(user=self.born)
+            return self
+
+    assert "1984" not in error_of(Signup, user="ada", born=SECRET)
 
 
 def test_messages_that_cannot_quote_a_sensitive_field_stay():

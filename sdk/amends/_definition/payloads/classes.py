@@ -9,7 +9,7 @@ from functools import cached_property
 from types import FunctionType, MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 
-from amends._definition.payloads.code_analysis import Effects, effects_of, is_application_class
+from amends._definition.payloads.code_analysis import Effects, effects_of, is_application_class, may_read
 from amends._definition.payloads.validator_errors import without_values
 from amends._payload_rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
@@ -122,7 +122,11 @@ class PayloadClass:
 
     def _validates_any(self, names: Collection[str]) -> bool:
         """Whether the user's code may read one of these fields while it builds an object."""
-        return any(each.validator for each in self.fields if each.name in names)
+        return any(each.validator for each in self.fields if each.name in names) or self._hooks_read_any(names)
+
+    def _hooks_read_any(self, names: Collection[str]) -> bool:
+        """Whether a validator of the whole object may read one of these fields."""
+        return bool(names) and any(may_read(hook, self.cls, names) for hook in self.hooks)
 
     def add_hook(self, hook: object, *, opaque: bool = False) -> None:
         """Record what a validator of the whole object does with each field."""

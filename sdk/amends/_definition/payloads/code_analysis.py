@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
@@ -165,6 +165,31 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
             varying |= stored if is_varying else set()
     changed |= {name for name in read & everything if mutates and fields[name]}
     return Effects(everything & (read | changed), everything & changed, everything & varying)
+
+
+def may_read(method: object, owner: type, fields: Collection[str], seen: tuple[object, ...] = ()) -> bool:
+    """Return False only if a method surely reads none of these fields. `effects_of` finds only the reads that it sees.
+
+    Any use of `self` other than `self.name` and `return self` counts, because even `f"{self}"` runs other code.
+    """
+    function = _unbound(method.func if isinstance(method, cached_property) else method)
+    if function is None or not function.__code__.co_argcount or "__class__" in function.__code__.co_freevars:
+        return True  # The last case is `super()`.
+    if function in seen:
+        return False
+    own = function.__code__.co_varnames[0]
+    for step, after in pairwise(_instructions(function.__code__)):
+        if own not in _arguments(step):
+            continue
+        is_access = _is_attribute(after) or after.opname in ("STORE_ATTR", "RETURN_VALUE")
+        if not is_access or own in _parts(step.argval)[:-1] or after.argval in (*fields, "__dict__"):
+            return True
+        member = inspect.getattr_static(owner, after.argval, None) if _is_attribute(after) else None
+        kind = type(cast("object", member))
+        is_code = hasattr(kind, "__get__") and kind not in (MemberDescriptorType, staticmethod)
+        if is_code and may_read(member, owner, fields, (*seen, function)):
+            return True
+    return False
 
 
 def digest_of(function: object, owner: type) -> bytes:

@@ -104,6 +104,8 @@ class _Pydantic(PayloadClass):
                 place = "" if is_hidden else "".join(f".{part}" for part in each["loc"][:1])
             else:
                 is_hidden = field.name in sensitive or (bool(sensitive) and any(map(reads_others, field.functions)))
+                # A model validator may build another model, whose errors can name a field of this one.
+                is_hidden = is_hidden or self._hooks_read_any(sensitive)
                 place = f".{field.name}"
             problems.append(f"invalid {self.cls.__name__}{place}: {without_input(each) if is_hidden else each['msg']}")
         return "; ".join(problems)
