@@ -91,6 +91,25 @@ def test_type_that_no_step_uses_comes_from_its_namespace():
         resolve(written, announced=[a])
 
 
+def test_company_prefix_does_not_make_a_copy_trusted():
+    def importer(team, package, mark):
+        files = compile_protos(
+            order=f"package acme.b.types; message Order {{ string card = 1 {mark}; }}",
+            api=f'package {package}; import "order.proto"; message M {{ b.types.Order order = 1; }}'
+            "service Api { rpc Put(M) returns (M); }",
+        )
+        return source(team, files, f"{package}.Api")
+
+    a, b = importer("acme.a", "acme.a.v1", ""), importer("acme.b", "acme.b.v1", "[debug_redact = true]")
+    written = waiting_definition("b-wait")
+    written.input_type = "acme.b.types.Order"
+    with pytest.raises(InvalidDefinitionError, match="send the file"):
+        resolve(written, announced=[a])
+    for announced in ([a, b], [b, a]):
+        schema = Schema(resolve(written, announced=announced).descriptors)
+        assert schema.message(written.input_type).fields[0].GetOptions().debug_redact
+
+
 def test_edited_well_known_type_is_not_stored_under_a_shared_version():
     written = waiting_definition("wait")
     edited = written.descriptors.file.add()

@@ -3,7 +3,7 @@
 A descriptor set may hold any file, including an edited copy of another team's. Therefore:
 
 * A service, with its annotations, comes from a participant that serves it.
-* A type comes from a participant that the definition calls, or else from one that serves a service in its namespace.
+* A type comes from a participant that the definition calls, or else from one that owns its package.
 * If several have a type, the one whose services are nearest to the type's package wins.
 
 Without authentication every participant is trusted, so any other may fill a gap.
@@ -62,6 +62,15 @@ class TypeSource:
         """Return how many leading parts a dotted name shares with the package of one of the services."""
         pairs = (zip(name.split("."), service.split(".")[:-1], strict=False) for service in self.services)
         return max((len(list(takewhile(lambda pair: pair[0] == pair[1], each))) for each in pairs), default=0)
+
+    def owns(self, name: str) -> bool:
+        """Whether a type is in the package of one of the services, or in a namespace that the `serves` grant covers.
+
+        A common prefix is not enough, because all packages of a company may begin with its name.
+        """
+        if any(service.rpartition(".")[0] == self.file_of[name].package != "" for service in self.services):
+            return True
+        return self.may_serve is not None and self.nearness(name) > 0 and self.may_serve(name)
 
     def service(self, name: str) -> ServiceDescriptorProto | None:
         """Return the declaration of a service."""
@@ -155,7 +164,7 @@ class ParticipantTypes:
         trusted = [
             each
             for each in self._all
-            if name in each.file_of and (each.may_serve is None or each.name in self._called or each.nearness(name))
+            if name in each.file_of and (each.may_serve is None or each.name in self._called or each.owns(name))
         ]
         if source := max(trusted, key=rank, default=None):
             nearness = source.nearness(name)
