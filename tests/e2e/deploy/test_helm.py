@@ -58,6 +58,8 @@ def test_selectors_match_the_nodes_and_mounts_have_volumes():
     "option",
     [
         ALL_SECRETS,
+        "--set=stopGraceSeconds=60.5,env.AMENDS_PORT=7070",
+        "--set=env.AMENDS_STOP_GRACE_S=120,env.AMENDS_MAX_RUNNING_SAGAS.value=100",
         "--set=insecure=true,tls.secretName=,auth.secretName=",
         '--set-json=env={"AMENDS_PAYLOAD_LIMIT_BYTES": 2097152, "AMENDS_CALL_STREAMS": false}',
     ],
@@ -147,6 +149,12 @@ def test_null_values_render_as_empty():
         ("--set-json=image.tag=1.10", "put image.tag in quotes"),
         ("--set=env[0].name=A", "env must be a map"),
         (r"--set=podLabels.app\.kubernetes\.io/name=x", "podLabels must not set"),
+        ("--set=nodeSelector.kubernetes.io/os=linux", "nodeSelector.kubernetes must be a string"),
+        ("--set=podAnnotations={}", "podAnnotations must be a map"),
+        ("--set=networkPolicy.from.metrics=[]", "metrics must be a list"),
+        ("--set=env.AMENDS_HEALTH_PORT=8081", "set ports.health instead"),
+        ("--set=stopGraceSeconds=60s", "without a unit"),
+        ("--set=tls.requireClientCertificates=ture", "expected true or false"),
     ],
 )
 def test_value_that_would_render_wrongly_is_refused(option, message):

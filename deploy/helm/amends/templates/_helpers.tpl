@@ -20,7 +20,52 @@ labels: {{- include "amends.selector" . | nindent 2 }}
 
 {{/* Not empty if a value is true. With --set-string, false arrives as a string, which templates count as true. */}}
 {{- define "amends.enabled" -}}
-{{ if has (toString . | lower) (list "true" "yes" "on" "1") }}true{{ end }}
+{{- $text := . | default false | toString | lower }}
+{{- if has $text (list "true" "yes" "y" "on" "1") }}true
+{{- else if not (has $text (list "false" "no" "n" "off" "0")) }}{{ fail (printf "expected true or false, got %q" $text) }}
+{{- end }}
+{{- end }}
+
+{{/* Refuses the values that would render a manifest which Kubernetes rejects, or which does not do what they say. */}}
+{{- define "amends.check" -}}
+{{- if not (kindIs "map" (.Values.env | default dict)) }}
+{{- fail "env must be a map, such as {AMENDS_LEDGER_NAME: shop}" }}
+{{- end }}
+{{- $maps := pick .Values "podAnnotations" "podLabels" "nodeSelector" }}
+{{- $_ := set $maps "migration.podAnnotations" (.Values.migration | default dict).podAnnotations }}
+{{- range $name, $map := $maps }}
+{{- if not (kindIs "map" ($map | default dict)) }}{{ fail (printf "%s must be a map; use null to empty it" $name) }}{{ end }}
+{{- range $key, $value := $map }}
+{{- if kindIs "map" $value }}
+{{- fail (printf "%s.%s must be a string; with --set, escape each dot in a key, as in kubernetes\\.io/os" $name $key) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $lists := pick .Values "tolerations" "envFrom" }}
+{{- $_ := set $lists "networkPolicy.egress" .Values.networkPolicy.egress }}
+{{- range $port, $peers := .Values.networkPolicy.from }}{{ $_ := set $lists (print "networkPolicy.from." $port) $peers }}{{ end }}
+{{- if eq (toJson .Values.imagePullSecrets) `"[]"` }}{{ $_ := set $lists "imagePullSecrets" "[]" }}{{ end }}
+{{- range $name, $list := $lists }}
+{{- if not (kindIs "slice" ($list | default list)) }}{{ fail (printf "%s must be a list; use --set-json, or null to empty it" $name) }}{{ end }}
+{{- end }}
+{{- $ports := dict "AMENDS_PORT" "grpc" "AMENDS_HEALTH_PORT" "health" "AMENDS_PROMETHEUS_PORT" "metrics" }}
+{{- range $name, $port := $ports }}
+{{- $value := get ($.Values.env | default dict) $name }}
+{{- if and $value (ne (toString $value) (toString (get $.Values.ports $port))) }}
+{{- fail (printf "set ports.%s instead of env.%s, because the probes and the Service use it too" $port $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The whole seconds that a node may take to stop. */}}
+{{- define "amends.stopGrace" -}}
+{{- $seconds := .Values.stopGraceSeconds }}
+{{- with .Values.env }}{{ $seconds = get . "AMENDS_STOP_GRACE_S" | default $seconds }}{{ end }}
+{{- if kindIs "map" $seconds }}{{ $seconds = .Values.stopGraceSeconds }}{{ end }}
+{{- if not (regexMatch `^[0-9]+(\.[0-9]+)?$` (toString $seconds)) }}
+{{- fail (printf "set stopGraceSeconds to a number without a unit, got %v" $seconds) }}
+{{- end }}
+{{- float64 $seconds | ceil | int }}
 {{- end }}
 
 {{/* A value as JSON, with every number and boolean as a string and without null entries. */}}
@@ -107,6 +152,7 @@ AMENDS_SECRETS_DIR: /etc/amends/files
 
 {{/* The pod fields that the nodes and the migration job share. */}}
 {{- define "amends.pod" -}}
+{{- include "amends.check" . -}}
 automountServiceAccountToken: false
 # A Service named amends would otherwise set AMENDS_PORT=tcp://...
 enableServiceLinks: false
@@ -144,9 +190,6 @@ envFrom: {{ include "amends.object" (.Values.envFrom | default list) }}
 {{- $ledger := dict "name" (required "set ledger.secretName" .Values.ledger.secretName) "key" .Values.ledger.secretKey }}
 {{- $env := include "amends.settings" . | fromYaml }}
 {{- $_ := set $env "AMENDS_LEDGER_URL" (dict "valueFrom" (dict "secretKeyRef" $ledger)) }}
-{{- if not (kindIs "map" (.Values.env | default dict)) }}
-{{- fail "env must be a map, such as {AMENDS_LEDGER_NAME: shop}" }}
-{{- end }}
 {{- range $name, $value := .Values.env }}
 {{- if not (kindIs "invalid" $value) }}{{ $_ := set $env $name $value }}{{ end }}
 {{- end }}
@@ -159,6 +202,7 @@ env:
   {{- else }}{{ $_ := set $plain $name $value }}{{ end }}
   {{- end }}
   {{- range $name, $value := $plain }}
+  {{- if hasKey (kindIs "map" $value | ternary $value dict) "value" }}{{ $value = $value.value }}{{ end }}
   - {name: {{ quote $name }}, value: {{ include "amends.string" $value }}}
   {{- end }}
 # Whole Secrets are mounted, because a subPath mount would not see rotated files.

@@ -14,7 +14,7 @@ spec:
     spec:
       {{- include "amends.pod" . | nindent 6 }}
       # The margin covers the preStop hook and the release of the node's sagas.
-      terminationGracePeriodSeconds: {{ add .Values.stopGraceSeconds 25 }}
+      terminationGracePeriodSeconds: {{ add (include "amends.stopGrace" .) 25 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
