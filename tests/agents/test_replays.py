@@ -4,7 +4,7 @@ import json
 from itertools import count
 
 import pytest
-from google.adk.agents import LlmAgent, LoopAgent, ParallelAgent
+from google.adk.agents import LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.tools import FunctionTool
 from google.genai import types
 
@@ -89,7 +89,37 @@ async def test_skipped_planner_does_not_undo_a_correction(chat):
         effects.append(state["plan"])
 
     buyer = Coded(name="buyer", code=code, sub_agents=[writer("planner", lambda: "first"), pause()])
-    assert (await finish(chat, chat.sequence(buyer)), effects[-1]) == (COMMITTED, "corrected")
+    assert (await finish(chat, chat.sequence(buyer)), effects[-1]) == (UNPROVEN, "corrected")
+
+
+@pytest.mark.parametrize("how", ["reset", "reset in a group", "extended", "revised", "temporary"])
+@rehearsed
+async def test_output_that_restarted_code_cannot_read_is_unproven(chat, caplog, how):
+    planner, asking, reviser = writer("planner", lambda: "first"), pause(), writer("reviser", lambda: "second")
+    key = planner.output_key = "temp:plan" if how == "temporary" else "plan"
+    children = [SequentialAgent(name="group", sub_agents=[planner, asking])] if "group" in how else [planner, asking]
+
+    async def code(state):
+        if "reset" in how:
+            yield {"plan": ""}
+        yield children[0]
+        if how in ("extended", "revised"):
+            yield {"plan": state["plan"] + "!"} if how == "extended" else reviser
+        for each in children[1:]:
+            yield each
+
+    buyer = Coded(name="buyer", code=code, sub_agents=[*children, reviser])
+    assert await finish(chat, chat.sequence(buyer, resume="rerun")) == UNPROVEN
+    assert f"{key!r} lacks the value" in caplog.text
+
+
+@pytest.mark.parametrize("resume", FORMS)
+@rehearsed
+async def test_skipped_turn_whose_only_result_is_its_text_is_unproven(chat, caplog, resume):
+    planner = writer("planner", lambda: "first")
+    planner.output_key = None
+    assert await finish(chat, chat.sequence(in_turn(planner, pause()), resume=resume)) == UNPROVEN
+    assert "planner did not repeat its text" in caplog.text
 
 
 @pytest.mark.parametrize("resume", FORMS)

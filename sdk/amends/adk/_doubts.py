@@ -19,6 +19,10 @@ if TYPE_CHECKING:
     from amends.adk._reruns import Reruns
 
 _SAME_REQUEST = "make request= return the same request again, and leave generated values to a default_factory"
+_OWN_KEY = (
+    "give each agent a key of its own without the temp: prefix, "
+    "or yield an agent_state after each turn and continue from it"
+)
 _SHOW_ITEM = (
     "write each item to the state before its turn, or yield an agent_state after each turn and continue from it"
 )
@@ -51,6 +55,8 @@ class Turns:
     """Whether the parent has returned without repeating what it had written."""
     is_varying: bool = False
     """Whether a stage's request differs on each call. It may hold an id, or take its item from a queue."""
+    has_lost_text: bool = False
+    """Whether a skipped turn's only result was its text, which the parent may read from the events."""
 
     def add(self, given: Input, recorded: list[Digests], *, is_kept: bool) -> None:
         """Note the input of a turn that starts."""
@@ -69,6 +75,8 @@ class Doubts:
 
     def __init__(self, reruns: Reruns) -> None:
         self.of: defaultdict[str, Turns] = defaultdict(Turns)
+        self.lost_outputs: set[tuple[str, str]] = set()
+        """Each agent and state key whose value from an earlier run was missing when code could read it."""
         self._reruns = reruns
 
     def leave(self, parent: str, *, has_repeated_state: bool) -> None:
@@ -83,6 +91,7 @@ class Doubts:
 
     def problems(self) -> Iterator[tuple[str, bool]]:
         """Yield each doubt with its fix, and whether it rolls the saga back. Otherwise the commit is unproven."""
+        yield from ((problem, False) for problem in self._lost_results())
         for name, each in self.of.items():
             start, is_unclear = f"{each.parent} started again, and {name}", each.is_alike or each.has_diverged
             if each.is_varying:
@@ -98,6 +107,13 @@ class Doubts:
                 has_equal_work = name in self._reruns.equal_work
                 if is_unclear or (each.is_numbered and has_equal_work):
                     yield f"{start} took a request for a finished turn's, but it may be due: {ADVICE}", has_equal_work
+
+    def _lost_results(self) -> Iterator[str]:
+        for name, key in sorted(self.lost_outputs):
+            yield f"code started again, and the state key {key!r} lacks the value that {name} wrote: {_OWN_KEY}"
+        for name, each in self.of.items():
+            if each.has_lost_text:
+                yield f"{each.parent} started again, and {name} did not repeat its text: read it from an output_key"
 
     def _loop_has_steps(self, parent: str) -> bool:
         looped = (name for name, each in self.of.items() if each.parent == parent and len(each.inputs) > 1)

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 USER = "user"
 RUNNING = "running"
 CONFIRMATION, CREDENTIAL = "adk_request_confirmation", "adk_request_credential"
+LOOP_EXIT = "temp:saga_loop_exit"
+"""The state key that makes ADK emit the event of a repeated escalation."""
 RESTORED = "amends.restored"
 """On any event: the state keys that it only sets back to their earlier values."""
 TEMPORARY = "amends.temporary"

@@ -10,6 +10,7 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from amends.adk._history import is_parallel
+from amends.adk._inputs import value_digest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -24,6 +25,7 @@ def replay_turn(run: Run, agent: str, number: int) -> None:
     written, replaced = run.restarts.outputs_of(agent, number)
     shown = replaced | run.restarts.inputs.replayed.keys()
     replay(run, agent, {key: value for key, value in written.items() if key in shown})
+    check_outputs(run, agent, written)
 
 
 def replay(run: Run, agent: str, changes: Mapping[str, Any]) -> None:
@@ -32,6 +34,13 @@ def replay(run: Run, agent: str, changes: Mapping[str, Any]) -> None:
     for key, value in changes.items():
         if (last := _last_change(run, key)) and (key in replayed or run.is_below(last.author, agent)):
             run.ctx.session.state[key] = replayed[key] = deepcopy(value)
+
+
+def check_outputs(run: Run, agent: str, written: Mapping[str, Any]) -> None:
+    """Note each value that an agent will not write again and that the state does not show. Code may still read it."""
+    state = run.ctx.session.state
+    lost = (key for key, value in written.items() if value_digest(state.get(key)) != value_digest(value))
+    run.restarts.doubts.lost_outputs |= {(agent, key) for key in lost}
 
 
 def end_replay(run: Run, branch: str | None = None) -> None:

@@ -24,12 +24,14 @@ from amends.adk._history import (
     ASSUMED,
     DROPPED,
     INPUTS,
+    LOOP_EXIT,
     OWN_STEPS,
     PATH,
     RECEIVED,
     REPEATED,
     STEP,
     SUPPLIED,
+    TEMPORARY,
     UNCLAIMED,
     ancestors,
     descendants,
@@ -49,6 +51,8 @@ if TYPE_CHECKING:
 Path = tuple[tuple[str, bool], ...]
 """The agents that lead to an agent, outermost first and ending with it. Each has its name and whether it is custom."""
 
+_UNSTORED = object()
+"""Stands for the value of a `temp:` key, which no session stores."""
 _NO_TURN = -1
 _AGENT_STATE, _SESSION_STATE = -1, -2
 """Points in a custom agent's record, beside the numbers of its sub-agents' turns: its latest write of each kind."""
@@ -227,6 +231,7 @@ class Restarts:
         changes = {
             key: each for key, each in event.actions.state_delta.items() if key != OWN_STEPS and writes(event, key)
         }
+        changes = {key: _UNSTORED for key in metadata.get(TEMPORARY, ()) if key != LOOP_EXIT} | changes
         for name in filter(self._turns.get, custom_children(path)):  # An `after_agent_callback` writes after the end.
             self._outputs.setdefault(name, {}).setdefault(max(self._turns[name]), {}).update(changes)
         if SUPPLIED in metadata:

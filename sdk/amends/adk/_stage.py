@@ -25,7 +25,7 @@ from amends.adk._history import CONFIRMATION, STEP, writes
 from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._own_steps import open_turns
-from amends.adk._replays import replay
+from amends.adk._replays import check_outputs, replay
 from amends.adk._reruns import ADVICE, CODE, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children
 from amends.adk._run import Run, current_run, labels_of
@@ -209,7 +209,8 @@ class SagaStage(BaseAgent):
                 reruns.add([each.agent for each in around], fact(CODE, self.name, request.call))
             return False
         if self.output_key:
-            replay(run, self.name, output_delta(self.output_key, result, ctx.session.state))
+            replay(run, self.name, outputs := output_delta(self.output_key, result, ctx.session.state))
+            check_outputs(run, self.name, outputs)
         if is_own_turn:
             reruns.left[self.name] -= not reruns.is_judged(around[0])
             cancel_turn(run, self.name)

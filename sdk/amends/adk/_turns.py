@@ -17,7 +17,7 @@ from google.genai import types
 from amends.adk._history import descendants
 from amends.adk._inputs import value_digest
 from amends.adk._own_steps import open_turns
-from amends.adk._replays import end_replay, replay_turn
+from amends.adk._replays import check_outputs, end_replay, replay_turn
 from amends.adk._reruns import ADVICE, CODE, MODEL, PROGRESS, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children, is_custom
 from amends.adk._run import written
@@ -144,6 +144,8 @@ def _skip(run: Run, agent: BaseAgent, number: int) -> None:
     if is_unchecked:
         run.restarts.reruns.skip_unchecked(agent.name)
     replay_turn(run, agent.name, number)
+    if not run.restarts.outputs_of(agent.name, number)[0] and _only_plans(run, agent):
+        turns.has_lost_text = True
     run.restarts.pass_turns(agent.name, number)
     run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)
 
@@ -177,6 +179,9 @@ def start_turn(run: Run, agent: BaseAgent, branch: str | None) -> None:
     around = reruns.around(custom_children(run.restarts.paths[agent.name]))
     if not (is_custom(agent) or any(is_stage or reruns.is_judged(each) for each in around)):
         end_replay(run, branch)  # The turn is new or unfinished.
+        finished = run.restarts.turns_of(agent.name)[1]
+        if agent.name in run.ctx.agent_states:
+            check_outputs(run, agent.name, run.restarts.outputs_of(agent.name, finished)[0])
     if not (is_custom(agent) or isinstance(agent, LlmAgent) or agent.name in run.ctx.agent_states):
         for each in descendants(agent.sub_agents):
             del run.progress.ends[each.name]

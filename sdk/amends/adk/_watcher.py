@@ -16,6 +16,7 @@ from google.genai import types
 
 from amends.adk._history import (
     CREDENTIAL,
+    LOOP_EXIT,
     REMARKS,
     STEP,
     SUPPLIED,
@@ -112,7 +113,7 @@ class Watcher(BasePlugin):
         if is_direct and (reason := _unfinished(run, turn)):
             await run.fail(reason)
         if is_direct and _exit_loop(run, agent, callback_context):
-            callback_context.state["temp:saga_loop_exit"] = True  # Without a state change, ADK emits no event.
+            callback_context.state[LOOP_EXIT] = True  # Without a state change, ADK emits no event.
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
