@@ -4,7 +4,7 @@ import json
 from itertools import count
 
 import pytest
-from google.adk.agents import LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
+from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.tools import FunctionTool
 from google.genai import types
 
@@ -115,11 +115,36 @@ async def test_output_that_restarted_code_cannot_read_is_unproven(chat, caplog, 
 
 @pytest.mark.parametrize("resume", FORMS)
 @rehearsed
-async def test_skipped_turn_whose_only_result_is_its_text_is_unproven(chat, caplog, resume):
+async def test_skipped_group_whose_only_results_are_texts_is_unproven(chat, caplog, resume):
     planner = writer("planner", lambda: "first")
     planner.output_key = None
-    assert await finish(chat, chat.sequence(in_turn(planner, pause()), resume=resume)) == UNPROVEN
-    assert "planner did not repeat its text" in caplog.text
+    group = SequentialAgent(name="group", sub_agents=[planner])
+    assert await finish(chat, chat.sequence(in_turn(group, pause()), resume=resume)) == UNPROVEN
+    assert "group did not repeat its text" in caplog.text
+
+
+class EventReader(BaseAgent):
+    """Reads its first sub-agent's answer from the events, and uses it after the second has asked."""
+
+    async def _run_async_impl(self, ctx):
+        answer = None
+        for child in self.sub_agents:
+            async for event in child.run_async(ctx):
+                if event.author == "planner" and event.is_final_response() and event.content:
+                    answer = event.content.parts[0].text
+                yield event
+        effects.append(answer)
+
+
+@pytest.mark.parametrize("output_key", ["plan", None])
+@pytest.mark.parametrize("resume", FORMS)
+@rehearsed
+async def test_skipped_turn_repeats_its_text_for_its_parent_only(chat, resume, output_key):
+    drafts = count()
+    planner = writer("planner", lambda: f"draft {next(drafts)}")
+    planner.output_key = output_key
+    reader = EventReader(name="reader", sub_agents=[planner, pause()])
+    assert (await finish(chat, chat.sequence(reader, resume=resume)), effects[-1]) == (COMMITTED, "draft 0")
 
 
 @pytest.mark.parametrize("resume", FORMS)

@@ -18,9 +18,9 @@ from amends.adk._replays import end_replay
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._tool import declined
 from amends.adk._watcher import (
-    SKIP,
     WAIT,
     WATCHER,
+    Skipped,
     ended_invocation,
     expose_work,
     is_interruption,
@@ -214,7 +214,7 @@ def _intercept(run: Run, event: Event) -> bool:
     ADK ends an agent whose question is still open if the question was asked before a resume. Its parents would move on,
     so that event is changed into one that asks again.
     """
-    if event.content is SKIP:
+    if isinstance(event.content, Skipped):
         return True
     if event.content is WAIT:
         questions = run.history.questions()

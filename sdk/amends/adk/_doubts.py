@@ -56,7 +56,7 @@ class Turns:
     is_varying: bool = False
     """Whether a stage's request differs on each call. It may hold an id, or take its item from a queue."""
     has_lost_text: bool = False
-    """Whether a skipped turn's only result was its text, which the parent may read from the events."""
+    """Whether a skipped group's only results were its agents' texts, which the parent may read from the events."""
 
     def add(self, given: Input, recorded: list[Digests], *, is_kept: bool) -> None:
         """Note the input of a turn that starts."""

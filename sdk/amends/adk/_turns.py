@@ -144,7 +144,8 @@ def _skip(run: Run, agent: BaseAgent, number: int) -> None:
     if is_unchecked:
         run.restarts.reruns.skip_unchecked(agent.name)
     replay_turn(run, agent.name, number)
-    if not run.restarts.outputs_of(agent.name, number)[0] and _only_plans(run, agent):
+    is_repeated = [each.author for each in run.restarts.responses_of(agent.name, number)] in ([], [agent.name])
+    if not (is_repeated or run.restarts.outputs_of(agent.name, number)[0]) and _only_plans(run, agent):
         turns.has_lost_text = True
     run.restarts.pass_turns(agent.name, number)
     run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)

@@ -68,7 +68,13 @@ if TYPE_CHECKING:
     from google.adk.tools.base_tool import BaseTool
 
 _COMPLETE = (types.FinishReason.STOP, types.FinishReason.FINISH_REASON_UNSPECIFIED)
-SKIP = types.Content(role="model", parts=[types.Part(text="", thought=True)])
+
+
+class Skipped(types.Content):
+    """The content of a turn that does not run. It repeats a finished turn's text for the agents above."""
+
+
+SKIP = Skipped(role="model", parts=[types.Part(text="", thought=True)])
 WAIT = types.Content(role="model", parts=[types.Part(text="", thought=True)])
 """A plugin can hold an agent back only by giving it content. The sequence takes these events out again."""
 
@@ -91,7 +97,7 @@ class Watcher(BasePlugin):
             if run.ctx.is_resumable and isinstance(agent, LlmAgent) and callers:
                 hide_repeated_texts(run.ctx.session.events, run.ctx.invocation_id, agent.name, callers)
                 expose_work(run, agent.name, callback_context.branch)
-        elif marker is SKIP:
+        elif isinstance(marker, Skipped):
             _exit_loop(run, agent, callback_context)
         return marker
 
@@ -303,7 +309,8 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     if reason := reason or ("" if run.is_strict else detour):
         await run.fail(reason)
         return SKIP
-    return marker
+    text = run.restarts.skipped_texts.pop(agent.name, "")
+    return Skipped(role="model", parts=[types.Part(text=text)]) if is_skipped and text else marker
 
 
 def _adopt(run: Run, agent: BaseAgent) -> None:
