@@ -58,9 +58,9 @@ def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(draft, "move_intent", watched_intent)
     original = draft.Draft.open_dead_letter
 
-    def watched_letter(self: draft.Draft, *where: object) -> None:
+    def watched_letter(self: draft.Draft, *where: object, **details: object) -> None:
         reasons.update(what for what in where if isinstance(what, DeadLetterReason))
-        original(self, *where)
+        original(self, *where, **details)
 
     monkeypatch.setattr(draft.Draft, "open_dead_letter", watched_letter)
     for scenario in SCENARIOS:

@@ -92,7 +92,8 @@ def _timer(move: Move, step: StepPlan, action: Intent, expired: IntentState) -> 
     if runs and action.next_attempt_time != min(now + delay_us, now + delay_us if end_time is None else end_time):
         yield f"S12: the timer of {step.name} was restarted or shortened"
     is_failed = action.state in (IntentState.REJECTED, IntentState.FAILED)
-    reasons = {letter.reason for letter in move.saga.dead_letters if letter.step == step.name}
+    opened = list(move.saga.dead_letters)[len(move.before.dead_letters) :]  # a resolution replaces a rejected signal
+    reasons = {letter.reason for letter in opened if letter.step == step.name}
     if action.response != b"no" and (is_failed or reasons - {DeadLetterReason.TERMINATED}):
         yield f"L1: the timer of {step.name} failed its step"
 
