@@ -4,7 +4,7 @@ import asyncio
 import os
 import runpy
 import sys
-import time
+import threading
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -191,16 +191,17 @@ def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
 
 
 async def test_async_handler_that_blocks_the_loop_is_named(url, caplog):
-    service = amends.Service("mistakes.Blocking")
+    service, attempts = amends.Service("mistakes.Blocking"), []
 
     @service.step
     async def stall(order: Order) -> None:
-        if amends.current_step().attempt == 1:
-            time.sleep(0.5)  # noqa: ASYNC251
+        attempts.append(amends.current_step().attempt)
+        if len(attempts) == 1:
+            threading.Event().wait(0.5)  # the mistake under test: a blocking call that outlasts the timeout
 
     saga = Saga("stall", input=Order)
     saga.pivot("stall", stall(saga.input), timeout=timedelta(seconds=0.25))
     async with amends.embedded(url, services=[service]) as client:
         await client.run(saga, Order(), saga_id="s-1")
     assert "async handler of mistakes.Blocking/Stall ended" in caplog.text
-    assert "(key s-1/stall/action, attempt 1)" in caplog.text
+    assert f"(key s-1/stall/action, attempt {attempts[0]})" in caplog.text

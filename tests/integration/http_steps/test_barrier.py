@@ -85,7 +85,7 @@ async def test_write_before_the_block_is_refused_and_recorded(api, client, block
         with blocks[form]():
             raise Rejected("no")
 
-    async with serve(client, action, lambda: blocks[1]()) as call:  # noqa: PLW0108
+    async with serve(client, action, lambda: blocks[1]()) as call:  # noqa: PLW0108 - the SDK must not see the barrier
         refusal = await call("action")
         assert (await call("compensation"), api.bookings) == ("OK", set())
     assert "before the barrier was opened" in refusal
