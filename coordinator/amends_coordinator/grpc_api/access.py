@@ -28,7 +28,7 @@ from amends_coordinator.auth.policy import WITHOUT_PAYLOADS, policy_for, require
 from amends_coordinator.auth.principals import Role
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
-from amends_coordinator.grpc_api.handlers import parse_request
+from amends_coordinator.grpc_api.handlers import parse_request, write
 from amends_coordinator.grpc_api.validation import Checks
 from amends_coordinator.logger import get_logger
 
@@ -195,7 +195,7 @@ class AccessControl:
 async def _write_all(responses: Any, context: Context) -> object:
     async with aclosing(responses):
         async for response in responses:
-            await context.write(response)
+            await write(context, response)
     return None
 
 

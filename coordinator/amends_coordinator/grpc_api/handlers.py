@@ -170,7 +170,7 @@ def _stream(name: str, implementation: Streaming, method: MethodDescriptor, boun
             async with aclosing(implementation(parse_request(request_class, data), context)) as messages:
                 async for message in messages:
                     # This blocks while the client is not reading. The servicer decides what to buffer.
-                    await context.write(serialize_response(message, context, boundary.unstated_limit_bytes))
+                    await write(context, serialize_response(message, context, boundary.unstated_limit_bytes))
                     del message  # the next one may be hours away
         except grpc.aio.AbortError:
             raise
@@ -178,6 +178,14 @@ def _stream(name: str, implementation: Streaming, method: MethodDescriptor, boun
             await boundary.refuse(context, error, method=name)
 
     return handle
+
+
+async def write(context: Context, message: object) -> None:
+    """Send one message of a stream. If its client has left, end the call as cancelled, because nothing has failed."""
+    try:
+        await context.write(message)
+    except grpc.aio.InternalError:  # gRPC cancels the handler only later
+        raise asyncio.CancelledError from None
 
 
 def _unimplemented(name: str, boundary: RequestBoundary) -> Any:

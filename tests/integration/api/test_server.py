@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -198,3 +199,24 @@ async def test_tracker_close_waits_for_the_last_request() -> None:
     assert not closing.done()
     tracker.leave()
     await eventually(closing.done, what="the tracker is closed")
+
+
+async def test_write_to_a_client_that_has_left_is_no_internal_error() -> None:
+    class Watching:
+        async def WatchSaga(self, request, context):
+            yield b""
+
+    class Left:
+        def invocation_metadata(self):
+            return ()
+
+        async def write(self, message):
+            raise grpc.aio.InternalError
+
+        async def abort_with_status(self, status):
+            pytest.fail(f"the call was refused with {status.code}")
+
+    handlers = service_handler(SAGA_SERVICE, Watching(), RequestBoundary(RequestTracker(), Telemetry()))
+    handler = handlers.service(SimpleNamespace(method=f"/{SAGA_SERVICE.full_name}/WatchSaga"))
+    with pytest.raises(asyncio.CancelledError):
+        await handler.unary_stream(b"", Left())
