@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
+from amends import _thread_variables
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ class DatabaseWrites:
         "_is_closed",
         "_is_recording",
         "_may_commit",
+        "_threads",
         "_watched_count",
         "_writes",
         "has_queried",
@@ -75,6 +77,7 @@ class DatabaseWrites:
         self._in_earlier_attempt = in_earlier_attempt
         self._writes: list[_Write] = []
         self._may_commit: list[Callable[[], bool]] = []
+        self._threads: list[threading.Thread] = []
         self._counted, self._is_recording = 0, True
         self._has_request = self._is_closed = False
         self._watched_count: int | None = None
@@ -82,7 +85,7 @@ class DatabaseWrites:
 
     @contextmanager
     def recording(self) -> Generator[None]:
-        """Record the writes of the block, and of the tasks and threads that inherit its context."""
+        """Record the writes of the block, and of its tasks, threads and calls in thread pools."""
         _watch_loaded_orms()
         self._watched_count = len(_watched)
         outer = _recorders.get()
@@ -99,11 +102,16 @@ class DatabaseWrites:
             return
         if self._is_recording:
             self._may_commit.append(may_commit)  # first, so that `close` sees the write or the write sees `close`
-        if self._is_closed:
+        if self._is_closed and not _thread_variables.in_started_thread.get():
             raise AmendsError(
                 "this task cannot write to the database, because its step was refused and reported that it did "
                 "nothing: await the write before or after send(), not beside it"
             )
+
+    def add_thread(self, thread: threading.Thread) -> None:
+        """Record a thread. It may work for others too, so its late writes cannot be refused as a task's are."""
+        if self._is_recording and _after_request.get() is not self:
+            self._threads.append(thread)
 
     def add(self, write: _Write) -> None:
         """Record a write, unless a task has outlived the block."""
@@ -128,6 +136,11 @@ class DatabaseWrites:
             self._in_earlier_attempt = True  # As with `get_or_create`, the query may have found that attempt's row.
 
     @property
+    def has_running_thread(self) -> bool:
+        """Whether a thread that started before a request, or beside one, may yet write."""
+        return self._has_request and any(each.is_alive() for each in self._threads)
+
+    @property
     def in_earlier_attempt(self) -> bool:
         """Whether an earlier attempt of this call may have committed writes that this one skips."""
         return bool(self._in_earlier_attempt)
@@ -136,7 +149,7 @@ class DatabaseWrites:
     def is_clean(self) -> bool:
         """Whether it is certain that no attempt so far has committed a write."""
         is_complete = self._in_earlier_attempt is False and not self.may_have_missed
-        return is_complete and not any(each.committed for each in self._writes)
+        return is_complete and not self.has_running_thread and not any(each.committed for each in self._writes)
 
     @property
     def executed(self) -> bool:
@@ -207,9 +220,16 @@ def _watch_loaded_orms() -> None:
     if any(module in sys.modules for module in tuple(_unwatched)):
         with _lock:
             for module in [each for each in _unwatched if each in sys.modules]:
+                if not _watched:
+                    _thread_variables.carry(_recorders, _after_request, on_application_thread=_on_thread)
                 _unwatched[module]()
                 _watched.append(module)
                 del _unwatched[module]
+
+
+def _on_thread(thread: threading.Thread) -> None:
+    for each in _recorders.get():
+        each.add_thread(thread)
 
 
 def django_statement_text(sql: Any, connection: BaseDatabaseWrapper) -> str:

@@ -25,6 +25,7 @@ class GuardedTransaction(GuardedWork):
             )
         super().enter(store)
         if self._entered:
+            self.call.step.state.in_barrier_transaction = True
             self.call.step.state.forbids_remote_writes = self.call.row_proves_outcome
             store.lend()
 

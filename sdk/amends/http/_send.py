@@ -18,7 +18,7 @@ from amends._client.effect import database_writes_of
 from amends.http import _exchange
 from amends.http._options import DEADLINE_HEADER, HTTPX_OPTIONS, KEY_HEADER, SAFE_METHODS, SendOptions, check
 from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url
-from amends.http._writes import State, Write, Writes, after_database_write, after_late_import
+from amends.http._writes import State, Write, Writes
 from amends.participant._dispatch.concurrency import run_sync
 from amends.participant.context import Direction, StepContext, current_step
 from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, WiringFault
@@ -102,7 +102,8 @@ class _StepScope:
         self.key_uuid = (self._repeats_action and step.action_key_uuid) or step.key_uuid
         with _lock:
             if not isinstance(writes := step.state.writes, Writes):
-                writes = step.state.writes = Writes(step.state.database_writes, lambda: step.state.guard is not None)
+                state = step.state
+                writes = state.writes = Writes(state.database_writes, lambda: state.in_barrier_transaction)
         self.writes = writes
 
     def obstacle_to_writes(self) -> str | None:
@@ -155,12 +156,8 @@ class _EffectScope:
         return _current_trace()
 
     def refuse(self, refusal: NotDone) -> NoReturn:
-        # The rejection is reported before an open transaction ends, so its writes count too.
-        database = database_writes_of(self._effect)
-        if database.close() or database.executed:
-            raise after_database_write(refusal)
-        if database.may_have_missed:
-            raise after_late_import(refusal)
+        if doubt := self.writes.doubt_of_effect(refusal):
+            raise doubt
         self.writes.closed = True
         self._effect.reject(f"{refusal.reason}: {refusal}" if isinstance(refusal, Rejected) else str(refusal))
 

@@ -42,14 +42,14 @@ class Writes:
 
     Args:
         database: The call's database writes, if they are recorded.
-        is_guarded: Whether a barrier is open. A refusal rolls its transaction back.
+        in_barrier: Whether a barrier's transaction is open. A refusal rolls it back.
 
     Attributes:
         closed: The effect was reported as rejected, so nothing more may be sent.
     """
 
-    def __init__(self, database: DatabaseWrites | None, is_guarded: Callable[[], bool] = bool) -> None:
-        self._is_guarded = is_guarded
+    def __init__(self, database: DatabaseWrites | None, in_barrier: Callable[[], bool] = bool) -> None:
+        self._in_barrier = in_barrier
         self.closed, self._database = False, database or DatabaseWrites()
         self._lock = threading.Lock()
         self._writes: list[Write] = []
@@ -84,6 +84,32 @@ class Writes:
         sent = self.first_sent()
         return None if sent is None else _unknown(refusal, f"the step sent {sent}")
 
+    def doubt_of_effect(self, refusal: NotDone) -> HttpOutcomeUnknownError | None:
+        """Return the error that replaces an effect's refusal, which is reported before an open transaction ends."""
+        why = self._database_doubt(in_open_transactions=True)
+        return None if why is None else _unknown(refusal, why)
+
+    def _database_doubt(self, *, in_open_transactions: bool) -> str | None:
+        database = self._database
+        is_running = database.has_running_thread  # first, because a thread may write just before it ends
+        may_commit = database.close() and not self._in_barrier()
+        if may_commit or (database.executed if in_open_transactions else database.committed):
+            return (
+                "the step had written to a database: write after send(), give the write its own step, or pass "
+                "ignore_database_writes=True if it may stay"
+            )
+        if is_running:
+            return (
+                "a thread that the step started is still running and may write to a database: join it before send(), "
+                "start it afterwards, or pass ignore_database_writes=True"
+            )
+        if database.may_have_missed:
+            return (
+                "amends.http, Django or SQLAlchemy was first imported during the step, so a database write may have "
+                "gone unseen: import them at the top of the module"
+            )
+        return None
+
     def review(self, error: BaseException | None) -> BaseException | None:
         """See `RemoteWrites`. Only the handler's own sealed rejection overrides a write.
 
@@ -96,31 +122,11 @@ class Writes:
         is_promise = isinstance(error, Rejected) and error.sealed and not isinstance(error, HttpRejected)
         if not isinstance(error, NotDone) or is_promise:
             return error
-        if (self._database.close() and not self._is_guarded()) or self._database.committed:
-            return after_database_write(error)
-        if self._database.may_have_missed:
-            return after_late_import(error)
+        if why := self._database_doubt(in_open_transactions=False):
+            return _unknown(error, why)
         if isinstance(error, HttpRejected) and self._database.in_earlier_attempt:
             error.sealed = False  # The API's seal does not cover the database.
         return self.doubt(error) or error
-
-
-def after_database_write(refusal: NotDone) -> HttpOutcomeUnknownError:
-    """Return the error that replaces a refusal after a database write."""
-    return _unknown(
-        refusal,
-        "the step had written to a database: write after send(), give the write its own step, or pass "
-        "ignore_database_writes=True if it may stay",
-    )
-
-
-def after_late_import(refusal: NotDone) -> HttpOutcomeUnknownError:
-    """Return the error that replaces a refusal if a database write could have gone unseen."""
-    return _unknown(
-        refusal,
-        "amends.http, Django or SQLAlchemy was first imported during the step, so a database write may have gone "
-        "unseen: import them at the top of the module",
-    )
 
 
 def _unknown(refusal: NotDone, why: str) -> HttpOutcomeUnknownError:

@@ -123,6 +123,7 @@ class CallState:
     stored_action: StoredAction | None = None
     action_reader: ActionReader | None = None  # set by a barrier
     restarts_with_action: bool = False  # a barrier that finds the action's response must exit the handler
+    in_barrier_transaction: bool = False
     forbids_remote_writes: bool = False  # a rollback of the barrier's transaction would hide them
     needs_row: Callable[[], bool] | None = None  # whether a remote write without a barrier row could be forgotten
     marks_attached: bool = False

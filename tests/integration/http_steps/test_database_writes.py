@@ -5,8 +5,11 @@ import inspect
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
+from multiprocessing.pool import ThreadPool
 from types import SimpleNamespace
 
 import httpx
@@ -195,7 +198,47 @@ async def test_sync_action(orm, engine, action, status, rows):
     assert ("had written to a database" in answer) == (status == UNKNOWN)
 
 
-@pytest.mark.parametrize("in_thread", [asyncio.to_thread, lambda work: sync_to_async(work)()], ids=["pool", "asgiref"])
+def in_executor(work):
+    return asyncio.get_running_loop().run_in_executor(None, work)
+
+
+def closing(work):
+    try:
+        work()
+    finally:
+        connections.close_all()
+
+
+async def in_own_thread(work):
+    thread = threading.Thread(target=closing, args=[work], daemon=True)
+    thread.start()
+    thread.join()
+
+
+async def in_pool_of_own_thread(work):
+    def submit():
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(closing, [work]))
+
+    await in_own_thread(submit)
+
+
+async def in_multiprocessing_thread(work):
+    with ThreadPool(1) as pool:
+        pool.apply(closing, [work])
+
+
+@pytest.mark.parametrize(
+    "in_thread",
+    [
+        asyncio.to_thread,
+        lambda work: sync_to_async(work)(),
+        in_executor,
+        in_own_thread,
+        in_pool_of_own_thread,
+        in_multiprocessing_thread,
+    ],
+)
 async def test_async_action(orm, in_thread):
     async def action():
         await in_thread(orm.execute)
@@ -205,10 +248,68 @@ async def test_async_action(orm, in_thread):
         assert "had written to a database" in await call("action")
 
 
+async def test_worker_that_a_step_started_serves_others_too(engine):
+    """Their writes neither count for the step nor fail after its refusal. The step's own variables stay behind."""
+    write, variable, seen = SqlAlchemyOrm(SimpleNamespace(sessions=None), engine).execute, ContextVar("own"), []
+    started, written = asyncio.Event(), asyncio.Event()
+
+    async def action():
+        variable.set("the step's")
+        seen.append(await asyncio.wrap_future(pool.submit(lambda *, fn: variable.get(fn), fn="unset")))
+        started.set()
+        await written.wait()
+        await request(client_class=httpx.AsyncClient)
+
+    with ThreadPoolExecutor(1) as pool:
+        async with serve(action) as call:
+            answer = asyncio.ensure_future(call("action"))
+            await started.wait()
+            await asyncio.wrap_future(pool.submit(write))
+            written.set()
+            assert (await answer).split()[0] == REJECTED
+        await asyncio.wrap_future(pool.submit(write))
+    assert (seen, count(engine)) == (["unset"], 2)
+
+
+@pytest.mark.parametrize(("starts", "status"), [("before", UNKNOWN), ("after", REJECTED), ("ignored", REJECTED)])
+async def test_thread_that_outlives_the_refusal(orm, engine, starts, status):
+    go_on = threading.Event()
+    thread = threading.Thread(target=closing, args=[lambda: go_on.wait(30) and orm.execute()], daemon=True)
+
+    def action():
+        if starts != "after":
+            thread.start()
+        try:
+            request(ignore_database_writes=starts == "ignored")
+        finally:
+            if starts == "after":
+                thread.start()
+
+    async with serve(action) as call:
+        answer = await call("action")
+        go_on.set()
+        await asyncio.to_thread(thread.join, 30)
+    assert (answer.split()[0], "still running" in answer, count(engine)) == (status, status == UNKNOWN, 1)
+
+
+async def test_idle_worker_of_a_library_leaves_a_rejection(engine):
+    async def action():
+        async with other.connect() as connection:  # aiosqlite starts a thread
+            await connection.execute(text("SELECT * FROM notes"))
+        await request(client_class=httpx.AsyncClient)
+
+    other = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+    async with serve(action) as call:
+        answer = await call("action")
+    await other.dispose()
+    assert answer.split()[0] == REJECTED
+
+
+@pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
 @pytest.mark.parametrize(
     ("sibling", "status", "rows"), [("late", REJECTED, 0), ("open", UNKNOWN, 1), ("awaited", UNKNOWN, 1)]
 )
-async def test_write_beside_the_request(orm, engine, sibling, status, rows):
+async def test_write_beside_the_request(orm, engine, in_thread, sibling, status, rows):
     """`gather` leaves the sibling running when the request is refused."""
     begun, go_on, ended = threading.Event(), threading.Event(), threading.Event()
 
@@ -235,13 +336,45 @@ async def test_write_beside_the_request(orm, engine, sibling, status, rows):
                 await asyncio.to_thread(ended.wait, 30)
 
     async def action():
-        await asyncio.gather(asyncio.to_thread(write), refused())
+        await asyncio.gather(in_thread(write), refused())
 
     async with serve(action) as call:
         answer = await call("action")
         go_on.set()
         assert await asyncio.to_thread(ended.wait, 30)
     assert (answer.split()[0], count(engine)) == (status, rows)
+
+
+async def test_refused_read_rolls_the_barrier_transaction_back(orm, engine):
+    def action():
+        with orm.guarded() as guarded:
+            orm.execute() if isinstance(orm, DjangoOrm) else guarded.execute(text(INSERT))
+            request(read_only=True)
+
+    async with serve(action) as call:
+        assert ((await call("action")).split()[0], count(engine)) == (REJECTED, 0)
+
+
+async def test_open_write_beside_the_request_of_a_barrier_effect(orm, engine):
+    begun, go_on = threading.Event(), threading.Event()
+
+    def write():
+        with orm.transaction() as execute:
+            execute()
+            begun.set()
+            go_on.wait(30)
+
+    def action():
+        with orm.effect():
+            pool.submit(closing, write)
+            begun.wait(30)
+            request()
+
+    with ThreadPoolExecutor(1) as pool:
+        async with serve(action) as call:
+            answer = await call("action")
+            go_on.set()
+    assert (answer.split()[0], count(engine)) == (UNKNOWN, 1)
 
 
 @pytest.mark.parametrize(("options", "status"), [({"isolation_level": "AUTOCOMMIT"}, UNKNOWN), ({}, REJECTED)])
