@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 
@@ -9,6 +10,7 @@ import sys
 def start() -> int:
     """Run a coordinator and return its exit code. Ctrl-C exits silently even while modules are loading."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
+    gc.set_threshold(10_000)  # Imports leave little garbage, and looking for it takes a tenth of their time.
     from amends_coordinator.bootstrap import main
 
     return main()

@@ -82,11 +82,12 @@ def reencrypt_ledger(url: str, *, schema: str, key_file: str) -> int:
 
 def dialect_of(url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S, embedded: bool = False) -> SqlDialect:
     from amends_coordinator.ledger.sql import urls
-    from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
     from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 
     parsed = urls.parse(url)
     if parsed.drivername != "sqlite":
+        from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
+
         return PostgresqlDialect(parsed, schema=schema, lease_s=lease_s, embedded=embedded)
     if schema:
         raise LedgerError("SQLite has no schemas: unset AMENDS_LEDGER_SCHEMA or use a PostgreSQL ledger")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 
@@ -12,6 +13,7 @@ def main() -> int:
     """Run the command in `sys.argv` and return its exit code."""
     # Ctrl-C during the imports should exit without a traceback.
     previous_handler = signal.signal(signal.SIGINT, signal.SIG_DFL)
+    gc.set_threshold(10_000)  # Imports leave little garbage, and looking for it takes a tenth of their time.
     try:
         from amends.cli.app import run
     except ModuleNotFoundError as error:

@@ -6,7 +6,6 @@ import re
 from itertools import zip_longest
 from urllib.parse import quote, unquote
 
-from psycopg.pq import Conninfo
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
@@ -15,7 +14,6 @@ from amends_coordinator.ports.ledger import LedgerError
 
 _SCHEME = re.compile(r"(\w+)(?:\+\w+)?://(.*)", re.DOTALL)
 _HOST = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]\s]*))(?::([0-9]{0,5}))?")
-_OPTION = re.compile(f"[?&](ssl|{'|'.join(option.keyword.decode() for option in Conninfo.get_defaults())})=")
 
 
 def parse(url: str) -> URL:
@@ -59,8 +57,11 @@ def _sqlite(rest: str) -> URL:
 
 
 def _postgresql(rest: str) -> URL:
+    from psycopg.pq import Conninfo  # A node on SQLite starts faster without the driver.
+
+    options = "|".join(option.keyword.decode() for option in Conninfo.get_defaults())
     # People paste passwords unescaped, so the credentials end at the last "@" before the connection options.
-    credentials, at, _ = _OPTION.split(rest)[0].rpartition("@")
+    credentials, at, _ = re.split(f"[?&](ssl|{options})=", rest)[0].rpartition("@")
     user, _, password = credentials.partition(":")
     if "/" in user:  # The "@" belongs to the database name.
         credentials = at = user = password = ""
