@@ -169,7 +169,7 @@ def _definition(name: str, version: int) -> Saga[ScenarioInput, None]:
 async def served(url: str) -> AsyncGenerator[str]:
     """Run a coordinator that purges nothing, and yield its address."""
     settings = {"AMENDS_LOG_LEVEL": "warning", "AMENDS_SWEEP_INTERVAL_S": "1", "AMENDS_RETENTION_S": "0"}
-    process = coordinator(scratch(), AMENDS_LEDGER_URL=url, **settings)
+    process = coordinator(scratch(), forked=False, AMENDS_LEDGER_URL=url, **settings)
     await process.start()
     try:
         yield process.address

@@ -73,7 +73,7 @@ class Testbed:
     async def node(self, **settings: str) -> Node:
         """Start a coordinator, by default on a new SQLite ledger. Settings are named without `AMENDS_`."""
         environment = {f"AMENDS_{name}": value for name, value in (SETTINGS | settings).items()}
-        process = coordinator(Path(tempfile.mkdtemp(dir=self.folder)), **environment)
+        process = coordinator(Path(tempfile.mkdtemp(dir=self.folder)), forked=False, **environment)
         await self._start(process)
         async with open_channel(process.address) as channel:
             for name, participant in self.participants.items():

@@ -32,6 +32,11 @@ settings.register_profile("amends", deadline=None, print_blob=True, suppress_hea
 settings.load_profile("amends")
 
 
+def pytest_collection() -> None:
+    """Pause garbage collection. Collection imports ADK, LangGraph and Django, and next to none of that is garbage."""
+    gc.disable()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--skip-slow", action="store_true", help="deselect slow tests, unless -m, -k, --lf or a path is given"
@@ -107,3 +112,4 @@ def pytest_collection_finish() -> None:
     """Exclude the collected tests from garbage collection. Scanning them stalls the event loop of timed tests."""
     gc.collect()
     gc.freeze()
+    gc.enable()

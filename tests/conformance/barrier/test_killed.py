@@ -33,7 +33,7 @@ async def test_killed_between_the_return_and_the_answer(rig: Rig, point: str, tm
     kind = "plain" if rig.plain else "async"
     url = rig.outside.url.render_as_string(hide_password=False)
     arguments = ["tests.conformance.barrier.process", url, kind, point, str(reached)]
-    process = Process(arguments, {}, tmp_path / "process.log")
+    process = Process(arguments, {}, tmp_path / "process.log", forked=True)
     await process.start()
     async with grpc.aio.insecure_channel(process.address) as channel:
         unanswered = asyncio.create_task(called(rig, channel).do(STEP, timeout_s=60))

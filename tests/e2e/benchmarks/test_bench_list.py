@@ -26,7 +26,7 @@ from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ledger.sql.write.tasks import put_definition
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 from benchmarks.fill import DAY_US, NAMES, VERSIONS, fill
-from tests.support.ledger.rigs import empty_ledger
+from tests.support.ledger.files import empty_ledger
 from tests.support.ledger.sagas import plan_of
 
 SMALL, BIG = 1_500, 5_000

@@ -54,7 +54,9 @@ def provider_over_http(data: Path, *faults: str) -> Generator[Http]:
 def provider_process(data: Path, *faults: str) -> Process:
     """The provider as a process. A restart keeps its port and its injected faults."""
     options = [option for fault in faults for option in ("--fault", fault)]
-    return Process(["shop.cards", "--data", str(data), "--port", "{port}", *options], {}, data / "cards.log")
+    return Process(
+        ["shop.cards", "--data", str(data), "--port", "{port}", *options], {}, data / "cards.log", forked=True
+    )
 
 
 async def held(wire: Http, *points: str) -> None:

@@ -146,7 +146,9 @@ def payments_process(data: Path, to: Process, cards: Process, *points: Point) ->
     """Payments, which holds these points."""
     options = [option for point in points if not point.is_at_the_provider for option in ("--hold", point.name)]
     arguments = ["--coordinator", to.address, "--cards", cards.address, "--data", str(data), "--port", "{port}"]
-    return Process(["tests.e2e.participants.held_payments", *arguments, *options], {}, data / "payments.log")
+    return Process(
+        ["tests.e2e.participants.held_payments", *arguments, *options], {}, data / "payments.log", forked=True
+    )
 
 
 @asynccontextmanager

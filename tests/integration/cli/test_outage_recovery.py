@@ -24,6 +24,7 @@ from amends.v1.saga_service_pb2 import ListSagasRequest
 from amends_coordinator import bootstrap
 from scenario.v1.scenario_pb2 import ScenarioInput, UndoResponse
 from tests.support.api.client_driven import NamedSteps
+from tests.support.ledger.files import ledger_file
 from tests.support.scenarios.processes import coordinator
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import pause
@@ -95,7 +96,9 @@ async def connected(address):
 
 @asynccontextmanager
 async def running(folder, **overrides):
-    settings = bootstrap.Settings(ledger_url=f"sqlite:///{folder}/ledger.db", port=0, sweep_interval_s=0.1, **overrides)
+    settings = bootstrap.Settings(
+        ledger_url=ledger_file(folder / "ledger.db"), port=0, sweep_interval_s=0.1, **overrides
+    )
     ready, stopping = asyncio.get_running_loop().create_future(), asyncio.Event()
     serving = asyncio.create_task(bootstrap.serve(settings, ready=ready.set_result, stopping=stopping))
     try:

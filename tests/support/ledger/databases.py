@@ -9,7 +9,7 @@ from sqlalchemy.engine import make_url
 
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
-from tests.support.ledger.rigs import empty_ledger
+from tests.support.ledger.files import empty_ledger
 from tests.support.ledger.sagas import DEFINITION, NODE, plan_of
 
 

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import sqlite3
-import tempfile
 from collections.abc import Callable
 from contextlib import closing
-from functools import cache
 from pathlib import Path
 from typing import LiteralString, Protocol
 
@@ -18,11 +16,11 @@ from sqlalchemy.engine import make_url
 from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
 from amends_coordinator.core.model.plan import Plan, StoredDefinition
 from amends_coordinator.ledger import open_ledger
-from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ports.ledger import Ledger, Write
+from tests.support.ledger.files import empty_ledger
 from tests.support.ledger.sagas import DEFINITION, NODE, full, new, plan_of
 
 
@@ -115,15 +113,6 @@ class PostgresRig:
     def _change(self, statement: LiteralString, value: str) -> None:
         with psycopg.connect(self.url) as connection:
             assert connection.execute(statement, (value,)).rowcount
-
-
-@cache
-def empty_ledger() -> bytes:
-    """Return an empty SQLite ledger. It is cached, because migrating takes longer than most tests."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "empty.sqlite3"
-        upgrade(f"sqlite:///{path}")
-        return path.read_bytes()
 
 
 LEASE_S = 6.0

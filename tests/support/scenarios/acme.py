@@ -69,7 +69,7 @@ async def acme(folder: Path, *arguments: str) -> AsyncGenerator[Acme]:
     data = folder / "charges"
     data.mkdir(exist_ok=True)
     command = ["tests.support.scenarios.acme_server", "--port", "{port}", "--data", str(data), *arguments]
-    process = Process(command, {}, folder / "acme.log")
+    process = Process(command, {}, folder / "acme.log", forked=True)
     try:
         await process.start()
         yield Acme(process, data)

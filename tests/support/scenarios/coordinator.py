@@ -16,6 +16,7 @@ from amends_coordinator.bootstrap import serve
 from amends_coordinator.settings import Settings
 from scenario.v1 import scenario_pb2
 from tests.support.api.samples import SERVICE, files_of
+from tests.support.ledger.files import ledger_file
 from typed.v1 import typed_pb2
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ def announcement(
 async def embedded_coordinator(data: Path, **given: object) -> AsyncGenerator[EmbeddedCoordinator]:
     """Run a coordinator with its ledger in `data`. Fail on exit if asyncio reported an error."""
     quick: dict[str, object] = {
-        "ledger_url": f"sqlite:///{data / 'ledger.db'}",
+        "ledger_url": None if "ledger_url" in given else ledger_file(data / "ledger.db"),
         "port": 0,
         "sweep_interval_s": 0.1,
         "connect_gate_s": 0.2,

@@ -8,6 +8,9 @@ import signal
 import sys
 from pathlib import Path
 
+from tests.support.fork_server import ForkedProcess, fork
+from tests.support.ledger.files import ledger_file
+
 START_BOUND_S = 60.0
 STOP_BOUND_S = 30.0
 
@@ -20,16 +23,24 @@ class Process:
         environment: Extra environment variables. They may contain `{port}` too.
         log: The file to which standard error is appended.
         program: An executable to run instead of `python -m`.
+        forked: Start from a fork server, which skips the imports. Not for measuring a process's memory or start.
     """
 
     def __init__(
-        self, arguments: list[str], environment: dict[str, str], log: Path, *, program: Path | None = None
+        self,
+        arguments: list[str],
+        environment: dict[str, str],
+        log: Path,
+        *,
+        program: Path | None = None,
+        forked: bool = False,
     ) -> None:
         self._program = [program] if program else [sys.executable, "-m"]
+        self._forked = forked
         self._arguments = arguments
         self._environment = environment
         self._log = log
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: asyncio.subprocess.Process | ForkedProcess | None = None
         self.port = 0
 
     @property
@@ -56,9 +67,12 @@ class Process:
         settings = {key: value.replace("{port}", str(self.port)) for key, value in self._environment.items()}
         environment = {**os.environ, **settings}
         with self._log.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                *self._program, *arguments, env=environment, stdout=asyncio.subprocess.PIPE, stderr=log
-            )
+            if self._forked and not settings.get("PYTHONPATH"):  # An earlier release has other modules to preload.
+                self._process = await fork(*arguments, environment=environment, stderr=log.fileno())
+            else:
+                self._process = await asyncio.create_subprocess_exec(
+                    *self._program, *arguments, env=environment, stdout=asyncio.subprocess.PIPE, stderr=log
+                )
         try:
             self.port = await asyncio.wait_for(self._listening(self._process), START_BOUND_S)
         except BaseException:
@@ -94,7 +108,7 @@ class Process:
             self._process.send_signal(number)
         return await asyncio.wait_for(self._process.wait(), STOP_BOUND_S)
 
-    async def _listening(self, process: asyncio.subprocess.Process) -> int:
+    async def _listening(self, process: asyncio.subprocess.Process | ForkedProcess) -> int:
         if process.stdout is None:
             raise AssertionError("its standard output isn't read")
         while line := (await process.stdout.readline()).decode():
@@ -103,20 +117,22 @@ class Process:
         raise AssertionError(f"{self._arguments[0]} ended before it listened:\n{self.log_text()}")
 
 
-def coordinator(data: Path, **settings: str) -> Process:
+def coordinator(data: Path, *, forked: bool = True, **settings: str) -> Process:
     """A coordinator on a SQLite ledger in `data`, with frequent sweeps."""
+    path = data / "ledger.db"
+    chooses_ledger = settings.keys() & {"AMENDS_LEDGER_URL", "PYTHONPATH"}  # An earlier release creates its own.
     environment = {
-        "AMENDS_LEDGER_URL": f"sqlite:///{data / 'ledger.db'}",
+        "AMENDS_LEDGER_URL": f"sqlite:///{path}" if chooses_ledger else ledger_file(path),
         "AMENDS_HOST": "127.0.0.1",
         "AMENDS_PORT": "{port}",
         "AMENDS_SWEEP_INTERVAL_S": "0.2",
         "AMENDS_STOP_GRACE_S": "1",
         **settings,
     }
-    return Process(["amends_coordinator"], environment, data / "coordinator.log")
+    return Process(["amends_coordinator"], environment, data / "coordinator.log", forked=forked)
 
 
 def participant(data: Path, coordinator_address: str) -> Process:
     """The scripted participant, with its journal and script in `data`."""
     arguments = ["tests.support.scenarios.participant", "--coordinator", coordinator_address, "--port", "{port}"]
-    return Process([*arguments, "--data", str(data)], {}, data / "participant.log")
+    return Process([*arguments, "--data", str(data)], {}, data / "participant.log", forked=True)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.ledger.rigs import empty_ledger
+from tests.support.ledger.files import ledger_file
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,6 +23,4 @@ def ledger_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def sqlite_ledger(data: Path) -> str:
     """The URL of an empty ledger in a folder."""
-    file = data / "ledger.db"
-    file.write_bytes(empty_ledger())
-    return f"sqlite:///{file}"
+    return ledger_file(data / "ledger.db")
