@@ -61,11 +61,19 @@ examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each
 
 .PHONY: test
 test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
-	@$(PYTEST) --skip-slow $(ARGS)
+	@$(PYTEST) --tier=fast $(ARGS)
 
 .PHONY: test-fast
 test-fast: $(VENV)/.ready ## Run the quick unit and model tests
-	@$(PYTEST) --skip-slow $(if $(filter -m% -k%,$(ARGS)),,-o testpaths="tests/unit tests/model") $(ARGS)
+	@$(PYTEST) --tier=fast $(if $(filter -m% -k%,$(ARGS)),,-o testpaths="tests/unit tests/model") $(ARGS)
+
+.PHONY: test-slow
+test-slow: $(VENV)/.ready ## Run the slow tests, with a fixed sample of each large sweep
+	@$(PYTEST) --tier=slow $(ARGS)
+
+.PHONY: test-exhaustive
+test-exhaustive: $(VENV)/.ready ## Run the rest of the large sweeps, which CI leaves out
+	@$(PYTEST) --tier=exhaustive $(ARGS)
 
 .PHONY: test-all
 test-all: $(VENV)/.ready ## Run every test
@@ -78,7 +86,7 @@ test-matrix: $(LOCK_VENV)/.ready ## Test the wheel with the oldest and newest Py
 .PHONY: coverage
 coverage: $(VENV)/.ready ## Run all but the slow tests, and write a coverage report to build/coverage
 	@$(RUN)/coverage erase
-	@$(RUN)/coverage run -m pytest -n $(WORKERS) --dist worksteal --skip-slow $(ARGS); code=$$?; \
+	@$(RUN)/coverage run -m pytest -n $(WORKERS) --dist worksteal --tier=fast $(ARGS); code=$$?; \
 		$(RUN)/coverage combine -q && $(RUN)/coverage html -d build/coverage/html && \
 		echo "coverage: percent=$$($(RUN)/coverage report --format=total)" && exit $$code
 
@@ -96,9 +104,11 @@ check-style: $(VENV)/.ready ## Check lint rules and formatting (ruff)
 	@$(RUN)/ruff format --check --quiet || { echo "ruff format: some files are not formatted; run 'make format'"; exit 1; }
 
 .PHONY: check-types
-check-types: $(VENV)/.ready ## Check types (strict mypy and pyright)
-	@$(RUN)/mypy
-	@$(RUN)/pyright
+check-types: check-mypy check-pyright ## Check types (strict mypy and pyright)
+
+.PHONY: check-mypy check-pyright
+check-mypy check-pyright: check-%: $(VENV)/.ready
+	@$(RUN)/$*
 
 .PHONY: check-imports
 check-imports: $(VENV)/.ready ## Check import layers and cycles (import-linter)

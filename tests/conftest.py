@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import gc
 import os
+from collections import defaultdict
 from collections.abc import Iterator
 from types import FunctionType
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support.combinations import covering, parameter_values
 from tests.support.postgres import NOT_TESTED, LedgerDatabases, PostgresServer, find_package
 from tests.support.processes import CHECKOUT
 
@@ -21,6 +23,15 @@ SLOW_SUITES = ("tests/static/", "tests/e2e/benchmarks/", "tests/e2e/compatibilit
 
 LEDGER_SUITES = ("tests/conformance/ledger/", "tests/integration/ledger/")
 """A test in these folders is marked `slow` where it repeats on PostgreSQL."""
+
+PRODUCT_SUITES = ("tests/agents/", "tests/integration/langgraph_adapter/")
+"""Where a test in these folders multiplies its parameters, a few cases take every value. The rest are `exhaustive`."""
+
+SMALL_PRODUCT = 6
+"""A test with at most this many cases keeps them all."""
+
+TIERS = {"fast": "not slow", "slow": "slow and not exhaustive", "exhaustive": "exhaustive"}
+"""The marker expression of each `--tier`. Every test is in exactly one."""
 
 # Temporary folders stay inside the checkout, so clones on one machine share nothing.
 _temporary = CHECKOUT / ".pytest_tmp"
@@ -38,33 +49,46 @@ def pytest_collection() -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--skip-slow", action="store_true", help="deselect slow tests, unless -m, -k, --lf or a path is given"
-    )
+    parser.addoption("--tier", choices=TIERS, help="run only this tier, unless -m, -k, --lf or a path is given")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    _mark_products(items)
     for item in items:
         is_repeated = item.nodeid.startswith(LEDGER_SUITES) and "postgresql" in item.name.partition("[")[2]
-        if is_repeated or item.nodeid.startswith(SLOW_SUITES):
+        if is_repeated or item.nodeid.startswith(SLOW_SUITES) or item.get_closest_marker("exhaustive"):
             item.add_marker(pytest.mark.slow)
-    if _skips_slow(config):
-        config.option.markexpr = "not slow"
+    if tier := _tier(config):
+        config.option.markexpr = TIERS[tier]
+
+
+def _mark_products(items: list[pytest.Item]) -> None:
+    tests = defaultdict(list)
+    for item in items:
+        if item.nodeid.startswith(PRODUCT_SUITES) and not item.get_closest_marker("exhaustive"):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    for cases in tests.values():
+        if len(cases) > SMALL_PRODUCT:
+            for case in set(cases) - set(covering(cases, parameter_values)):
+                case.add_marker(pytest.mark.exhaustive)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> list[pytest.Item] | None:
-    """Leave out a slow matrix before it is deselected, because listing its cases runs sagas in every worker."""
-    if not (type(obj) is FunctionType and _skips_slow(collector.config)):  # isinstance would wake a lazy proxy
+    """Leave out another tier's matrix before it is deselected, because listing its cases runs sagas in every worker."""
+    if not (type(obj) is FunctionType and (tier := _tier(collector.config))):  # isinstance would wake a lazy proxy
         return None
     marks = {mark.name for mark in (*getattr(obj, "pytestmark", ()), *collector.iter_markers())}
-    return [] if {"slow", "fault_matrix"} <= marks else None
+    if "fault_matrix" not in marks or collector.nodeid.startswith(SLOW_SUITES + LEDGER_SUITES + PRODUCT_SUITES):
+        return None  # In those folders, a case's tier is known only after collection.
+    own = next((name for name in ("exhaustive", "slow") if name in marks), "fast")
+    return None if own == tier else []
 
 
-def _skips_slow(config: pytest.Config) -> bool:
+def _tier(config: pytest.Config) -> str | None:
     selected = any(config.getoption(name, None) for name in ("markexpr", "keyword", "lf", "file_or_dir"))
-    return config.getoption("skip_slow") and not selected
+    return None if selected else config.getoption("tier")
 
 
 @pytest.fixture(scope="session")

@@ -13,9 +13,10 @@ from tests.differential.search import MismatchError, Tally, replay, search
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_generated_programs_agree_with_plain_python():
-    search(tally := Tally(), cases=800, seed=1, shrink=False)
-    assert tally.cases >= 800 > tally.refused * 2
+@pytest.mark.parametrize("cases", [250, pytest.param(800, marks=pytest.mark.exhaustive)])
+def test_generated_programs_agree_with_plain_python(cases):
+    search(tally := Tally(), cases=cases, seed=1, shrink=False)
+    assert tally.cases >= cases > tally.refused * 2
 
 
 @pytest.mark.slow

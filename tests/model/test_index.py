@@ -43,7 +43,15 @@ def check_history(seed):
         assert before.attention_required == any(each.closed_time is None for each in before.dead_letters)
 
 
-@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 120), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(6),
+        pytest.param(range(6, 30), marks=pytest.mark.slow),
+        pytest.param(range(30, 120), marks=pytest.mark.exhaustive),
+    ],
+    ids=str,
+)
 def test_index_equals_a_rebuilt_one_after_every_transition(seeds):
     """S12: a reload changes no decision."""
     for seed in seeds:

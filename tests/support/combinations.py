@@ -1,10 +1,32 @@
-"""Splits a suite's database and session combinations between `make test` and `make test-all`."""
+"""Splits the cases of a sweep between `make test`, `make test-slow` and `make test-exhaustive`."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from typing import TypeVar
 
 import pytest
+
+T = TypeVar("T")
 
 
 def combinations(every: Sequence[str], *, short: Sequence[str]) -> list:
     """Return fixture parameters. Those not in `short`, which covers each database and session type, are slow."""
     return [name if name in short else pytest.param(name, marks=pytest.mark.slow) for name in every]
+
+
+def covering(cases: Sequence[T], features: Callable[[T], Iterable[Hashable]]) -> list[T]:
+    """Return a few cases that together have every feature. The same cases always give the same result."""
+    unseen, chosen = [set(features(case)) for case in cases], []
+    while any(unseen):
+        best = max(range(len(cases)), key=lambda position: len(unseen[position]))
+        chosen.append(cases[best])
+        unseen = [each - unseen[best] for each in unseen]
+    return chosen
+
+
+def parameter_values(item: pytest.Function) -> list[Hashable]:
+    """Identify the row that a test case takes from each `parametrize` mark and parametrized fixture."""
+    left, rows = dict(item.callspec.params), []
+    for mark in item.iter_markers("parametrize"):
+        names = mark.args[0].replace(",", " ").split() if isinstance(mark.args[0], str) else mark.args[0]
+        rows.append(tuple((name, id(left.pop(name))) for name in names))
+    return [*rows, *((name, id(value)) for name, value in left.items())]

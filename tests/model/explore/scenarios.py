@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
+from dataclasses import fields, replace
 from itertools import product
 
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee
 from tests.model.explore.shapes import Scenario
+from tests.support.combinations import covering
 
 KINDS_ALONE = ("C", "P", "R", "O")
 REMEMBERING = (Guarantee.BARRIER, Guarantee.KEY)
@@ -262,3 +263,12 @@ def _is_in_the_slice(scenario: Scenario) -> bool:
 
 
 SLICE = tuple(scenario for scenario in EVERYTHING if _is_in_the_slice(scenario))
+
+
+def _features(scenario: Scenario) -> list[tuple[str, object]]:
+    """Return each option's value, each step with its modifiers, and whether steps run in sequence or in parallel."""
+    options = [(each.name, getattr(scenario, each.name)) for each in fields(scenario) if each.name != "shape"]
+    return [*options, *(("shape", part) for part in re.findall(r"[A-Z][^A-Z()|-]*|[|-]", scenario.shape))]
+
+
+SAMPLE = tuple(covering(SLICE, _features))
