@@ -1,6 +1,7 @@
 """`make agent-trees`: runs seeded ADK agent trees, and checks that each saga's outcome is true."""
 
 import argparse
+import gc
 import sys
 from collections import Counter
 
@@ -16,6 +17,7 @@ def main():
     parser.add_argument("--seed", type=int, help="replay one seed, and print its tree and events")
     options, totals = parser.parse_args(), Counter()
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
+    gc.freeze()  # Otherwise each full collection scans all the imported modules.
     for seed in seeds:
         world = run_seed(seed)
         totals.update(world.counts, violations=bool(world.problems))

@@ -7,6 +7,7 @@ import warnings
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
+from functools import cache
 from unittest.mock import patch
 
 from google.adk.agents.run_config import RunConfig, StreamingMode
@@ -15,6 +16,7 @@ from google.genai import types
 
 from amends import DriverReplacedError
 from amends.adk import current_saga
+from amends.adk._arguments import Arguments
 from amends.adk._history import REPEATED, records
 from amends.adk._run import CURRENT
 from amends.testing import Rehearsal, StuckError, run
@@ -25,6 +27,8 @@ from tests.agents.trees import RESTARTING, UNCLEAR, Generator, calls_of, intende
 
 MAX_RUNS = 150
 STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
+SHARED_ARGUMENTS = cache(Arguments)
+"""Each run builds its app again. These objects never change, and their schemas are slow to build."""
 
 
 class World:
@@ -144,12 +148,8 @@ class World:
         if is_rerun and isinstance(item, int) and item and (name, item) not in self.started:
             self.excuses.add("a model counted a repeated turn as its next iteration")
         self.started.add((name, item))
-        if is_rerun and self.case.resume is True and responses and self.turns.get(name) != item:
-            if name in self.hidden:
-                self.excuses.add("a loop from the top continued an unfinished turn with another hidden item")
-            elif found.restarts.reruns.left.keys() - {name}:
-                # That agent may have been a new turn that chose other items, so equal input no longer proves a turn.
-                self.doubts.add("a loop continued an unfinished turn after an earlier agent had run again")
+        if is_rerun and self.case.resume is True and responses and name in self.hidden and self.turns.get(name) != item:
+            self.excuses.add("a loop from the top continued an unfinished turn with another hidden item")
         self.turns |= {} if responses else {name: item}
         return item
 
@@ -353,7 +353,11 @@ def run_seed(seed):
     WORLD[:] = [world]
     logging.disable(logging.CRITICAL)  # ADK logs every planted failure.
     try:
-        with warnings.catch_warnings(), patch.object(logging.getLogger("amends.adk"), "warning", world.warn):
+        with (
+            warnings.catch_warnings(),
+            patch.object(logging.getLogger("amends.adk"), "warning", world.warn),
+            patch("amends.adk._steps.Arguments", SHARED_ARGUMENTS),
+        ):
             warnings.filterwarnings("ignore", ADK_WARNINGS)
             run(scenario, seed=seed, longest=timedelta(hours=3))
     except StuckError as error:

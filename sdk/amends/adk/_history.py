@@ -161,7 +161,7 @@ class ToolCall:
 
 
 def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
-    """Match calls with their responses. Providers can reuse an id, so a response belongs to the latest call."""
+    """Match calls with their responses. Providers can reuse an id, so a response belongs to its author's latest call."""
     calls: list[ToolCall] = []
     by_id: dict[str | None, list[ToolCall]] = {}
     for event in events:
@@ -192,7 +192,8 @@ def _respond(candidates: list[ToolCall], response: types.FunctionResponse, event
             waiting[-1].responded = True
             waiting[-1].answer = waiting[-1].answer or response
     elif same_branch := [each for each in candidates if each.event.branch == event.branch]:
-        found, actions = same_branch[-1], event.actions
+        own = [each for each in same_branch if each.event.author == event.author]
+        found, actions = (own or same_branch)[-1], event.actions
         found.responded = True
         found.blocked = response.id in (*actions.requested_tool_confirmations, *actions.requested_auth_configs)
         questions = [each for each in calls if each.target is found]

@@ -190,17 +190,20 @@ def expose_call(
         move_to_end(events, last)
 
 
-def expose_turn(events: list[Event], calls: list[ToolCall], agent: str) -> None:
-    """Move the last call, result or answer of an agent's unfinished turn past the reruns of other agents."""
+def expose_turn(events: list[Event], calls: list[ToolCall], invocation: str, agent: str) -> None:
+    """Move an agent's unfinished turn past the reruns of other agents. They may reuse the ids of its calls."""
     own = {each.call.id for each in calls if each.event.author == agent}
 
     def is_own(event: Event) -> bool:
         is_answer = event.author == USER and any(each.id in own for each in event.get_function_responses())
         return is_answer or (event.author == agent and event.content is not None)
 
-    last = next(filter(is_own, reversed(events)), None)
+    current = (each for each in reversed(events) if each.invocation_id == invocation)
+    turn = list(filter(is_own, takewhile(lambda each: each.author != agent or not each.actions.end_of_agent, current)))
+    last = next(iter(turn), None)
     if last and (last.get_function_responses() or (last.get_function_calls() and not last.long_running_tool_ids)):
-        move_to_end(events, last)
+        for each in reversed(turn):
+            move_to_end(events, each)
 
 
 def prepare_sub_agent(ctx: InvocationContext, agent: str) -> None:

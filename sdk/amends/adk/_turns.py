@@ -258,15 +258,14 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
         number = min(fitting, default=0)
     else:  # With "rerun", the steps of the passed turns roll the saga back.
         return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
+    # A rerun would continue an unfinished turn with another turn's input, so only a position is worth that check.
+    may_check = name not in run.progress.states or restarts.doubts.of[name].is_numbered
     # Distinct inputs may only count the items. After a rerun, a later agent may read what that has written.
-    is_distinct = (
-        len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1 and not restarts.reruns.left
-    )
+    is_distinct = len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1
+    is_distinct = is_distinct and not (may_check and restarts.reruns.left)
     is_planner = is_on_the_way and _only_plans(run, agent)
     is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or is_planner)
-    # A rerun would continue an unfinished turn with another turn's input, so only a position is worth that check.
-    is_checked = _was_supplied(run, agent) and (name not in run.progress.states or restarts.doubts.of[name].is_numbered)
-    return number, number == finished or (is_only and not is_checked)
+    return number, number == finished or (is_only and not (may_check and _was_supplied(run, agent)))
 
 
 def _only_plans(run: Run, agent: BaseAgent) -> bool:

@@ -211,7 +211,7 @@ def expose_work(run: Run, agent: str, branch: str | None) -> None:
     """Move an agent's unfinished work to the end of the session, where ADK looks for it."""
     expose_call(run.ctx.session.events, run.history.calls(), agent, branch, run.restarts.custom_callers(agent))
     if run.restarts.reruns.left and agent in run.progress.states:
-        expose_turn(run.ctx.session.events, run.history.calls(), agent)
+        expose_turn(run.ctx.session.events, run.history.calls(), run.ctx.invocation_id, agent)
 
 
 def observe(run: Run, event: Event) -> str:
