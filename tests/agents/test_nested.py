@@ -1,15 +1,19 @@
 """An agent that runs in a tool or outside `sub_agents` is checked like any other."""
 
+from uuid import uuid4
+
 import pytest
 from google.adk.agents import LlmAgent, LoopAgent
 from google.adk.models.llm_response import LlmResponse
 from google.genai import types
+from pydantic import BaseModel, Field
 
 from amends.adk import saga_stage
 from tests.agents.apps import Custom
 from tests.agents.chat import Job, Model, agent, effects, rehearsed, work
 from tests.agents.test_inputs import pause
 from tests.agents.test_plans import CARD, PARCEL, Card, Parcel, billing, deliver
+from tests.agents.test_restarts import Coded
 from tests.agents.test_rollbacks import PLACES, in_workflow
 from tests.agents.test_stages import COMMITTED, Plan, planner
 
@@ -55,22 +59,58 @@ async def test_excluded_field_of_a_planner_outside_sub_agents_reaches_a_stage_in
     assert (await chat.start(chat.sequence(NESTINGS[place](chat, helper))), effects) == (COMMITTED, ["door 7"])
 
 
+def building(plan):
+    """Return an agent that has a planner only in its code."""
+
+    async def code(state):
+        yield plan
+
+    return Coded(name="helper", code=code)
+
+
+class Conditional(BaseModel):
+    name: str
+    note: str = Field("none", exclude_if=lambda note: "door" in note)
+
+
+class Generated(BaseModel):
+    name: str
+    note: str = Field(default_factory=lambda: uuid4().hex, exclude=True)
+
+
+@pytest.mark.parametrize("schema", [Parcel, Conditional, Generated])
+@rehearsed
+async def test_excluded_field_of_a_planner_in_a_field_survives_a_pause(chat, schema):
+    await chat.start(chat.sequence(holding(planner(PARCEL, output_schema=schema)), pause(), delivering()), True)
+    assert (await chat.answer(0), effects) == (COMMITTED, ["door 7"])
+
+
+@pytest.mark.parametrize("schema", [Parcel, Conditional, Generated])
 @pytest.mark.parametrize(("place", "pauses"), [("agent_tool", False), ("agent_tool", True), ("direct", True)])
 @rehearsed
-async def test_lost_excluded_field_of_a_planner_outside_sub_agents_rolls_back(chat, place, pauses):
-    helper = NESTINGS[place](chat, holding(planner(PARCEL, output_schema=Parcel)))
+async def test_lost_excluded_field_of_a_planner_outside_sub_agents_rolls_back(chat, place, pauses, schema):
+    helper = NESTINGS[place](chat, building(planner(PARCEL, output_schema=schema)))
     outcome = await chat.start(chat.sequence(helper, *[pause()] * pauses, delivering()), True)
     status, reason = await chat.answer(0) if pauses else outcome
     assert (status, effects, "sensitive field 'note'" in reason) == ("compensated", [], True)
 
 
 @rehearsed
-async def test_masked_secret_of_a_planner_outside_sub_agents_rolls_back(chat):
-    helper = holding(planner(CARD, output_schema=Card))
+async def test_generated_excluded_field_is_no_loss(chat):
+    helper = building(planner('{"name": "a"}', output_schema=Generated))
+    await chat.start(chat.sequence(helper, pause(), delivering()), True)
+    assert (await chat.answer(0), effects) == (COMMITTED, ["none"])
+
+
+@pytest.mark.parametrize("parent", [holding, building])
+@rehearsed
+async def test_secret_of_a_planner_outside_sub_agents_is_restored_or_rolls_back(chat, parent):
+    helper = parent(planner(CARD, output_schema=Card))
     await chat.start(chat.sequence(helper, pause(), billing(lambda state: state["plan"])), True)
     chat.state["plan"] = {"number": "**********", "holder": "a"}  # A database stores the state as JSON.
     status, reason = await chat.answer(0)
-    assert (status, effects, "only the mask" in reason) == ("compensated", [], True)
+    expected = ("committed", ["4242"], False) if parent is holding else ("compensated", [], True)
+    assert (status, effects, "only the mask" in reason) == expected
 
 
 @rehearsed

@@ -83,6 +83,15 @@ async def test_unfinished_turn_repeats_its_earlier_results(chat):
     assert (await finish(chat, root), chat.state["found"]) == (COMMITTED, [*"ab"])
 
 
+@pytest.mark.parametrize(("earlier", "expected"), [("", COMMITTED), ("a", UNPROVEN)])
+@rehearsed
+async def test_undeclared_parent_that_misses_an_earlier_result_is_unproven(chat, caplog, earlier, expected):
+    child = agent("worker", *earlier, ("confirm", {"name": "b"}))
+    root = chat.sequence(Collector(name="collector", reads=results, items="x", sub_agents=[child]))
+    assert (await finish(chat, root), chat.state["found"], effects) == (expected, ["b"], [*earlier, "b"])
+    assert ("did not get the earlier results of worker" in caplog.text) == bool(earlier)
+
+
 @pytest.mark.parametrize("resume", FORMS)
 @rehearsed
 async def test_skipped_group_repeats_the_text_of_each_agent(chat, resume):

@@ -14,6 +14,7 @@ from tests.agents.chat import Job, agent, effects, hooks, rehearsed, sign, work
 from tests.agents.test_comparisons import Scripted
 from tests.agents.test_inputs import capture, hold, pause
 from tests.agents.test_items import finish, is_rolled_back, worker
+from tests.agents.test_plans import Bill, settle_bill
 from tests.agents.test_reruns import Reader, may_crash
 from tests.agents.test_restarts import AFTER_A_SKIP, FORMS, Coded, buying
 from tests.agents.test_stages import COMMITTED, UNPROVEN
@@ -65,11 +66,12 @@ async def test_stage_does_not_read_the_plan_of_a_later_item(chat):
     assert (outcome, effects) == (UNPROVEN, [*"ab"])
 
 
+@pytest.mark.parametrize("reset", [{}, {"held": None}])
 @rehearsed
-async def test_skipped_turn_keeps_its_own_secret(chat):
+async def test_skipped_turn_keeps_its_own_secret(chat, reset):
     async def code(state):
         for item in "ab":
-            for each in ({"item": item}, "hold", "capture"):
+            for each in ({"item": item, **reset}, "hold", "capture"):
                 yield each
 
     holding = saga_stage(hold, request=lambda state: Job(state["item"]), output_key="held", read_only=True)
@@ -92,23 +94,75 @@ async def test_skipped_planner_does_not_undo_a_correction(chat):
     assert (await finish(chat, chat.sequence(buyer)), effects[-1]) == (UNPROVEN, "corrected")
 
 
-@pytest.mark.parametrize("how", ["reset", "reset in a group", "extended", "revised", "temporary"])
+@pytest.mark.parametrize("how", ["reset", "reset in a group", "assigned", "extended", "revised", "revised in a group"])
+@pytest.mark.parametrize("resume", FORMS)
 @rehearsed
-async def test_output_that_restarted_code_cannot_read_is_unproven(chat, caplog, how):
+async def test_restarted_code_that_shares_an_output_key_reads_the_same_values(chat, resume, how):
     planner, asking, reviser = writer("planner", lambda: "first"), pause(), writer("reviser", lambda: "second")
-    key = planner.output_key = "temp:plan" if how == "temporary" else "plan"
-    children = [SequentialAgent(name="group", sub_agents=[planner, asking])] if "group" in how else [planner, asking]
+    children, seen = [planner, *[reviser] * ("revised" in how), asking], []
+    if "group" in how:
+        children[-2:] = [SequentialAgent(name="group", sub_agents=children[-2:])]
 
     async def code(state):
         if "reset" in how:
             yield {"plan": ""}
+        elif how == "assigned":
+            state["plan"] = ""
         yield children[0]
-        if how in ("extended", "revised"):
-            yield {"plan": state["plan"] + "!"} if how == "extended" else reviser
+        seen.append(state["plan"])
+        if how == "extended":
+            yield {"plan": seen[-1] + "!"}
         for each in children[1:]:
             yield each
 
-    buyer = Coded(name="buyer", code=code, sub_agents=[*children, reviser])
+    last = saga_stage(work, request=lambda state: Job(state["plan"]))
+    root = chat.sequence(Coded(name="buyer", code=code, sub_agents=children), last, resume=resume)
+    final = "second" if "revised" in how else "first!" if how == "extended" else "first"
+    expected = UNPROVEN if "group" in how and resume is True else COMMITTED  # The group's turn was unfinished.
+    assert (await finish(chat, root), seen) == (expected, ["first", "first"])
+    assert (effects, chat.state["plan"]) == ([final], final)
+
+
+@rehearsed
+async def test_loop_that_resets_each_plan_gives_its_stage_the_validated_plan(chat):
+    async def code(state):
+        for price in (1, 2):
+            for each in ({"price": price, "plan": None}, "planner", "settle_bill"):
+                yield each
+
+    planner = writer("planner", lambda: json.dumps({"price": chat.state["price"]}), output_schema=Bill)
+    paying = saga_stage(settle_bill, input_key="plan", read_only=True, require_confirmation=True)
+    root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[planner, paying]), resume="rerun")
+    assert (await finish(chat, root), effects) == (COMMITTED, [(100, 10), (200, 10)])
+
+
+@rehearsed
+async def test_reset_does_not_lose_the_output_of_an_unfinished_turn(chat):
+    async def code(state):
+        yield {"bought": None}
+        yield "worker"
+
+    child = agent("worker", "a", ("confirm", {"name": "b"}), tool=saga_tool(work, output_key="bought"))
+    root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[child]), resume="rerun")
+    assert (await finish(chat, root), effects, chat.state["bought"]["name"]) == (COMMITTED, [*"ab"], "a")
+
+
+@pytest.mark.parametrize("how", ["corrected", "reset and corrected", "revised", "temporary"])
+@rehearsed
+async def test_output_that_restarted_code_cannot_read_is_unproven(chat, caplog, how):
+    planner, reviser = writer("planner", lambda: "first"), writer("reviser", lambda: "second")
+    key = planner.output_key = "temp:plan" if how == "temporary" else "plan"
+
+    async def code(state):
+        if "reset" in how:
+            yield {"plan": ""}
+        yield planner
+        if how != "temporary" and not state.get("checked"):
+            yield reviser if how == "revised" else {"plan": "corrected"}
+            yield {"checked": True}
+        yield "asking"
+
+    buyer = Coded(name="buyer", code=code, sub_agents=[planner, reviser, pause()])
     assert await finish(chat, chat.sequence(buyer, resume="rerun")) == UNPROVEN
     assert f"{key!r} lacks the value" in caplog.text
 

@@ -17,7 +17,7 @@ from google.genai import types
 from amends import DriverReplacedError
 from amends.adk import current_saga
 from amends.adk._arguments import Arguments
-from amends.adk._history import REPEATED, records
+from amends.adk._history import REPEATED, records, text_of
 from amends.adk._run import CURRENT
 from amends.testing import Rehearsal, StuckError, run
 from amends.v1.saga_pb2 import Saga
@@ -116,6 +116,17 @@ class World:
         node = next((each for each, _ in walk(self.case.tree) if each.name == child.name), None)
         if is_finished and not is_declared and (node is None or intended_effects(node)):
             self.doubts.add("an undeclared custom agent started a finished turn with an effect again")
+        if node and not is_declared and self.has_unfinished_results(node):
+            self.doubts.add("an undeclared custom agent missed the earlier results of an unfinished turn")
+
+    def has_unfinished_results(self, node):
+        names, found = {each.name for each, _ in walk(node)}, False
+        for event in self.events():
+            if event.author == node.name and event.actions.end_of_agent:
+                found = False
+            elif event.author in names or event.author.rpartition("_")[0] in names:  # a planner or a loop's last agent
+                found |= bool(text_of(event) or event.get_function_responses())
+        return found
 
     def resumes(self, context):
         return context.get_invocation_context().is_resumable

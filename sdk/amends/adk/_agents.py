@@ -14,7 +14,7 @@ from amends.adk._approvals import declined_stage, dropped_question, skipped_stag
 from amends.adk._history import RESTORED, descendants
 from amends.adk._own_steps import judge_skipped, record_steps
 from amends.adk._past_events import Skipped, wrap_run_async
-from amends.adk._replays import end_replay
+from amends.adk._replays import check_overwritten, end_replay
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._state import record_plans
 from amends.adk._tool import declined
@@ -88,6 +88,7 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
                     return
                 record_steps(run, event)
                 record_plans(run, event)
+                _check_at_checkpoint(run, event)
                 await judge_skipped(run, event)
                 _move_restored(restored, event)
                 async with run.writing:
@@ -103,6 +104,12 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
     finally:
         end_replay(run)
     await _check_pause(run)
+
+
+def _check_at_checkpoint(run: Run, event: Event) -> None:
+    """No later run repeats the code before a custom agent's `agent_state`, so this run must record its doubts."""
+    if event.actions.agent_state is not None and dict(run.restarts.paths.get(event.author, ())).get(event.author):
+        check_overwritten(run, event.branch)
 
 
 def _expose_stalled(run: Run, stalled: dict[str | None, Event], event: Event) -> None:
@@ -202,7 +209,9 @@ def _calls_of(run: Run, agents: Sequence[BaseAgent]) -> list[ToolCall]:
 
 def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall]) -> str:
     # A custom agent has caught the exception. ADK then drops the results of the calls beside it too.
-    handled = {each.event.id for each in calls if each.call.id in run.raised and not each.responded}
+    handled = {
+        each.event.id for each in calls if (each.event.author, each.call.id) in run.raised and not each.responded
+    }
     for each in calls:
         has_model = isinstance(agent.find_agent(each.owner) or run.adopted.get(each.owner), LlmAgent)
         if has_model and each.event.id not in handled and (each.blocked or not (each.responded or each.caller)):

@@ -74,6 +74,8 @@ class Doubts:
         self.of: defaultdict[str, Turns] = defaultdict(Turns)
         self.lost_outputs: set[tuple[str, str]] = set()
         """Each agent and state key whose value from an earlier run was missing when code could read it."""
+        self.overwritten: dict[str, tuple[str, str | None]] = {}
+        """The agent and the branch of each key that shows a turn's value although other code has changed it since."""
         self._reruns = reruns
 
     def leave(self, parent: str, *, has_repeated_state: bool) -> None:

@@ -161,7 +161,7 @@ class ToolCall:
 
 
 def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
-    """Match calls with their responses. Providers can reuse an id, so a response belongs to its author's latest call."""
+    """Match calls with their responses. Providers can reuse an id, so a response is for its author's latest call."""
     calls: list[ToolCall] = []
     by_id: dict[str | None, list[ToolCall]] = {}
     for event in events:

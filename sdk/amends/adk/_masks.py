@@ -28,7 +28,7 @@ def declares_secret(schema: Any) -> bool:
 
 
 def excluded_in(schema: Any) -> list[Hidden]:
-    """Return a type's excluded fields at any depth. A generated one does not count: it has no value to lose."""
+    """Return the fields, at any depth, that every plan of a type loses. `left_out_of` finds those that only some do."""
     found: list[Hidden] = []
     for cls in _classes(schema):
         infos = {name: _field_infos(cls, name) for name in _field_names(cls)}
@@ -36,6 +36,22 @@ def excluded_in(schema: Any) -> list[Hidden]:
         fixed = (name for name in names if all(info.default_factory in (None, list, dict) for info in infos[name]))
         found += [Hidden(name, frozenset(infos.keys() - names)) for name in fixed]
     return found
+
+
+def left_out_of(schema: Any, text: str) -> list[Hidden]:
+    """Return the fields whose values a plan loses, as with `exclude_if`. A generated value is no loss."""
+    return _left_out(plan_dump(schema, text), plan_dump(schema, text)) if may_exclude(schema) else []
+
+
+def _left_out(dump: Any, again: Any) -> list[Hidden]:
+    if dump.__class__ in (list, tuple) and again.__class__ in (list, tuple):
+        return [each for pair in zip(dump, again, strict=False) for each in _left_out(*pair)]
+    if dump.__class__ is not dict or again.__class__ is not dict:
+        return []
+    visible = {key: each for key, each in dump.items() if not isinstance(key, Excluded)}
+    lost = (key for key in dump.keys() - visible.keys() if dump[key] is not None and dump[key] == again.get(key))
+    below = (found for key, each in visible.items() for found in _left_out(each, again.get(key)))
+    return [*(Hidden(str(key), frozenset(map(str, visible))) for key in sorted(lost)), *below]
 
 
 def may_exclude(schema: Any) -> bool:

@@ -15,7 +15,18 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.adk.events import Event
 
 from amends.adk._append import append_event
-from amends.adk._history import ASSUMED, DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, STEP, UNCLAIMED, ancestors
+from amends.adk._history import (
+    ASSUMED,
+    DROPPED,
+    INPUTS,
+    OWN_STEPS,
+    PATH,
+    RECEIVED,
+    RESTORED,
+    STEP,
+    UNCLAIMED,
+    ancestors,
+)
 from amends.adk._inputs import changes_in
 from amends.adk._reruns import ADVICE, CODE, STEP_NAME, fact
 from amends.adk._restarts import Path, custom_children, is_custom, path_of
@@ -179,20 +190,26 @@ async def record_return(run: Run, agent: BaseAgent) -> None:
         await _store(run, {DROPPED: {agent.name: skipped}})
 
 
-async def _store(run: Run, metadata: dict[str, Any]) -> None:
+async def record_restored(run: Run, values: dict[str, Any]) -> None:
+    """Set state keys back to the values of a turn that does not run again."""
+    await _store(run, {RESTORED: sorted(values)}, values)
+
+
+async def _store(run: Run, metadata: dict[str, Any], state: dict[str, Any] | None = None) -> None:
     """Add an event straight to the session service, because the running code cannot yield one here."""
     ctx, branch = run.ctx, run.whole.first.branch
     async with run.writing:
         event = Event(
             invocation_id=ctx.invocation_id, author=run.sequence.name, branch=branch, custom_metadata=metadata
         )
+        event.actions.state_delta = state or {}
         run.known.add(event.id)
         await append_event(ctx.session_service, ctx.session, event)
         hide_records(run)
 
 
 def hide_records(run: Run) -> None:
-    """Remove the events of `_store` from this run's copy of the session. Agents look at its last event.
+    """Remove the records of steps from this run's copy of the session. Agents look at its last event.
 
     Those of a parallel sequence stay, because it may have yet to read them.
     """

@@ -63,9 +63,7 @@ async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> Asy
 
 def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int, *, is_finished: bool) -> None:
     """Queue a recorded turn's events for the agent's parent. Turns are numbered as in `turns_of`."""
-    recorded, past = run.restarts.events_of(agent.name, number), run.restarts.past_events.pop(agent.name, None)
-    # The events of an agent that a tool call started go straight to the runner.
-    own = [each for each in recorded if "@" not in (each.branch or "").removeprefix(ctx.branch or "")]
+    own, past = _own_events(run, agent, ctx, number), run.restarts.past_events.pop(agent.name, None)
     if past is not None:
         past += filter(None, map(_copy, _without_replaced(run, own, is_finished=is_finished)))
     answers = [each for each in own if each.author == agent.name and each.content]
@@ -73,6 +71,24 @@ def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: in
     if own and (past is None or (is_finished and isinstance(agent, LlmAgent) and not has_answered)):
         advice = "call its run_async, and yield each of its events"
         assume(run, f"code started again, and {agent.name} could not repeat the events of its turn: {advice}")
+
+
+def has_results(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool:
+    """Return whether an unfinished turn has given its parent a text or a result that ADK does not yield again."""
+    events = _without_replaced(run, _own_events(run, agent, ctx, number), is_finished=False)
+    asked = {name for each in events for name in each.long_running_tool_ids or ()}
+    return any(
+        text_of(each)
+        or any(one.id not in asked for one in each.get_function_responses())
+        or (STEP in (each.custom_metadata or {}) and each.actions.state_delta)
+        for each in filter(None, map(_copy, events))
+    )
+
+
+def _own_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[Event]:
+    """Leave out the events of an agent that a tool call started. They go straight to the runner."""
+    recorded = run.restarts.events_of(agent.name, number)
+    return [each for each in recorded if "@" not in (each.branch or "").removeprefix(ctx.branch or "")]
 
 
 def stage_event(run: Run, step: str) -> Event | None:

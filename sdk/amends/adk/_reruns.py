@@ -61,7 +61,7 @@ class Reruns:
         equal_work: The agents that have run equal requests in two turns.
         chose_again: An agent whose model has given another answer to the same input, which its parent may act on.
         reordered: The agents whose new turn has only done the work of a turn that was skipped unchecked.
-        plain_calls: The ids of the tool calls whose results come from code and not from a step's effect or a model.
+        plain_calls: The agent and id of each tool call whose result comes from code, not from an effect or a model.
     """
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class Reruns:
         self.equal_work: set[str] = set()
         self.chose_again = ""
         self.reordered: set[str] = set()
-        self.plain_calls: set[str | None] = set()
+        self.plain_calls: set[tuple[str, str | None]] = set()
         self._finished: defaultdict[str, dict[str, None]] = defaultdict(dict)
         self._current: defaultdict[str, list[str]] = defaultdict(list)
         self._unrecorded: defaultdict[str, list[str]] = defaultdict(list)

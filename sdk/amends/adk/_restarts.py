@@ -320,10 +320,9 @@ class Restarts:
         """Return the events of the stages in a recorded turn, numbered as in `turns_of`."""
         return self._staged.get(agent, {}).get(number + self._entries[agent], [])
 
-    def outputs_of(self, agent: str, number: int) -> tuple[dict[str, Any], set[str]]:
-        """Return the state changes of a recorded turn, numbered as in `turns_of`, and the keys of later turns."""
-        outputs, turn = self._outputs.get(agent, {}), number + self._entries[agent]
-        return outputs.get(turn, {}), {key for later, each in outputs.items() if later > turn for key in each}
+    def outputs_of(self, agent: str, number: int) -> dict[str, Any]:
+        """Return the state changes of a recorded turn, numbered as in `turns_of`."""
+        return self._outputs.get(agent, {}).get(number + self._entries[agent], {})
 
     def events_of(self, agent: str, number: int) -> list[Event]:
         """Return the events of a recorded turn, numbered as in `turns_of`."""

@@ -133,14 +133,14 @@ class Run:
 
     requested: set[str] = field(default_factory=set[str])
     """The steps that this run has requested."""
-    raised: set[str | None] = field(default_factory=set[str | None])
-    """The ids of the tool calls that have raised an exception. A custom agent can handle it."""
+    raised: set[tuple[str, str | None]] = field(default_factory=set[tuple[str, str | None]])
+    """The agent and id of each tool call that has raised an exception. A custom agent can handle it."""
     adopted: dict[str, BaseAgent] = field(default_factory=dict[str, "BaseAgent"])
     """The agents outside `sub_agents` that this run has reached, and those below them."""
     started: dict[int, BaseAgent] = field(default_factory=dict[int, "BaseAgent"])
     """Each agent that this run has started, by `id`. Those of a tool's runner count too."""
-    unrecorded_schemas: list[Any] = field(default_factory=list[Any])
-    """The `output_schema` of each agent that has started since the last stored event."""
+    unrecorded_plans: list[tuple[Any, str]] = field(default_factory=list[tuple[Any, str]])
+    """The `output_schema` of each agent that has started or answered since the last stored event, with its text."""
     known: set[str] = field(default_factory=set[str])
     """The ids of the events that this run has read or written, shared with its `Place`."""
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -26,7 +26,7 @@ from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._own_steps import open_turns, record_dropped
 from amends.adk._past_events import stage_event
-from amends.adk._replays import check_outputs, replay
+from amends.adk._replays import replay
 from amends.adk._reruns import ADVICE, CODE, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children
 from amends.adk._run import Run, current_run, labels_of
@@ -220,8 +220,7 @@ class SagaStage(BaseAgent):
                 reruns.add([each.agent for each in around], fact(CODE, self.name, request.call))
             return ""
         if self.output_key:
-            replay(run, self.name, outputs := output_delta(self.output_key, result, ctx.session.state))
-            check_outputs(run, self.name, outputs)
+            await replay(run, self.name, output_delta(self.output_key, result, ctx.session.state))
         if is_own_turn:
             reruns.left[self.name] -= not reruns.is_judged(around[0])
             cancel_turn(run, self.name)

@@ -8,6 +8,7 @@ from copy import deepcopy
 from functools import cached_property, partial, reduce
 from typing import TYPE_CHECKING, Any, cast
 
+from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.llm_agent import LlmAgent
 from google.adk.tools.agent_tool import AgentTool
 from pydantic import PydanticUserError, TypeAdapter
@@ -15,14 +16,24 @@ from pydantic import PydanticUserError, TypeAdapter
 from amends.adk._arguments import without_fence
 from amends.adk._copies import Hidden, check_request, hidden_in
 from amends.adk._history import PLANS, STATE_KEYS, STEP, USER, ancestors, descendants, text_of, writes
-from amends.adk._masks import declares_secret, excluded_in, has_mask, may_exclude, plan_dump, unmasked, without_excluded
+from amends.adk._inputs import value_digest
+from amends.adk._masks import (
+    declares_secret,
+    excluded_in,
+    has_mask,
+    left_out_of,
+    may_exclude,
+    plan_dump,
+    unmasked,
+    without_excluded,
+)
 from amends.adk._outputs import SOURCE, UnknownValueError, with_secrets
+from amends.adk._restarts import is_custom
 from amends.adk._resume import is_loop
 from amends.adk._values import canonical, fields_of, holds_secrets
 from amends.errors import AmendsError, DefinitionError
 
 if TYPE_CHECKING:
-    from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
     from google.protobuf.message import Message
@@ -57,15 +68,33 @@ def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
         yield from (agent, *tools)
 
 
+def _held(agents: Iterable[object]) -> list[BaseAgent]:
+    """Return the agents that custom agents hold in fields of their own, or in lists and dicts there."""
+    values: list[Any] = [each for each in agents if isinstance(each, BaseAgent) and is_custom(each)]
+    seen = {id(each) for each in values}
+    for value in values:  # The list grows.
+        if isinstance(value, BaseAgent):
+            parts = [each for name, each in value if name != "parent_agent"]
+        else:
+            parts = [each for _, each in _parts(value)]
+        values += (each for each in parts if isinstance(each, BaseAgent | list | dict) and id(each) not in seen)
+        seen.update(map(id, parts))
+    return [each for each in values if isinstance(each, BaseAgent)]
+
+
 def record_plans(run: Run, event: Event) -> None:
-    """Store which fields a plan can lose. After a pause, no search finds a finished agent outside `sub_agents`."""
+    """Store which fields the plans lose. After a pause, no search finds an agent that code has built."""
     if event.partial:
         return
-    schemas, run.unrecorded_schemas = run.unrecorded_schemas, []
-    excluded = [{"name": each.name, "visible": sorted(each.visible)} for one in schemas for each in excluded_in(one)]
-    if (has_secret := any(map(declares_secret, schemas))) or excluded:
-        plans = {"excluded": excluded, "has_secret": has_secret}
+    plans, run.unrecorded_plans = _losses(run.unrecorded_plans), []
+    if any(plans.values()):
         event.custom_metadata = {**(event.custom_metadata or {}), PLANS: plans}
+
+
+def _losses(plans: list[tuple[Any, str]]) -> dict[str, Any]:
+    lost = (each for schema, text in plans for each in (left_out_of(schema, text) if text else excluded_in(schema)))
+    excluded = [{"name": each.name, "visible": sorted(each.visible)} for each in dict.fromkeys(lost)]
+    return {"excluded": excluded, "has_secret": any(declares_secret(schema) for schema, _ in plans)}
 
 
 class StateCopy(dict[str, Any]):
@@ -147,16 +176,15 @@ class FreshState(Mapping[str, Any]):
                     value = unmasked(value, plan_dump(schema, text_of(event)), plan_dump(schema, text_of(event)))
                     self._has_secrets = True
                 break
-        if has_mask(value) and (
-            any(map(declares_secret, self._schemas())) or any(each["has_secret"] for each in self._recorded_plans())
-        ):
+        if has_mask(value) and any(each["has_secret"] for each in self._plans()):
             raise UnknownValueError(key, "the session has stored only the mask of a secret in it")
         return value
 
     @cached_property
     def _agents(self) -> list[object]:
         run = self._run
-        return list(_writers([*run.started.values(), *run.agents, *run.adopted.values(), self._root]))
+        found = list(_writers([*run.started.values(), *run.agents, *run.adopted.values(), self._root]))
+        return [*found, *_writers(_held(found))]
 
     def _author(self, event: Event) -> object:
         """Find an event's author. ADK's own search leaves out the agents of an `AgentTool`."""
@@ -165,18 +193,17 @@ class FreshState(Mapping[str, Any]):
             return turn.agent
         return next((each for each in self._agents if isinstance(each, LlmAgent) and each.name == event.author), None)
 
-    def _schemas(self) -> list[Any]:
-        return [schema for each in self._agents if (schema := getattr(each, "output_schema", None))]
-
-    def _recorded_plans(self) -> list[dict[str, Any]]:
-        return [plans for each in self._events if (plans := (each.custom_metadata or {}).get(PLANS))]
+    def _plans(self) -> list[dict[str, Any]]:
+        """Return what the plans of the known agents and of the session's events lose, in the form of `PLANS`."""
+        known = [(schema, "") for each in self._agents if (schema := getattr(each, "output_schema", None))]
+        recorded = (plans for each in self._events if (plans := (each.custom_metadata or {}).get(PLANS)))
+        return [_losses([*known, *self._run.unrecorded_plans]), *recorded]
 
     def check_request(self, kind: type[object], request: Message) -> None:
         """Raise `LostFieldError` if a request has a default for a sensitive field that a value read here has lost."""
         if self._copies:
-            planned = [each for schema in self._schemas() for each in excluded_in(schema)]
-            recorded = (each for plans in self._recorded_plans() for each in plans["excluded"])
-            planned += [Hidden(each["name"], frozenset(each["visible"])) for each in recorded]
+            excluded = (each for plans in self._plans() for each in plans["excluded"])
+            planned = [Hidden(each["name"], frozenset(each["visible"])) for each in excluded]
             check_request(kind, request, self._copies.values(), [*hidden_in(self._responses.values()), *planned])
 
     def _stored(self, key: str) -> tuple[Event | None, Any]:
@@ -214,7 +241,8 @@ class FreshState(Mapping[str, Any]):
 
     def _source(self, key: str, event: Event | None) -> str | None:
         """Return the step whose response a key holds, if that response has sensitive fields."""
-        if key.startswith("temp:") or (event is None and ":" in key) or key in self._run.restarts.inputs.replayed:
+        is_replayed = key + SOURCE in self._run.restarts.inputs.replayed
+        if key.startswith("temp:") or (event is None and ":" in key) or is_replayed:
             return cast("str | None", self._state.get(key + SOURCE))
         write = _last_write(self._all, key + SOURCE)
         return write.actions.state_delta[key + SOURCE] if write and event and event.author != USER else None
@@ -292,7 +320,13 @@ class FreshState(Mapping[str, Any]):
 
 
 def _last_write(events: list[Event], key: str) -> Event | None:
-    return next((each for each in reversed(events) if writes(each, key)), None)
+    """Return the event that a key's value comes from. An event that only restores a value stands for its writer."""
+    written = [each for each in reversed(events) if writes(each, key)]
+    last = next((each for each in reversed(events) if key in each.actions.state_delta), None)
+    if last and not writes(last, key):
+        value = value_digest(last.actions.state_delta[key])
+        written.sort(key=lambda each: value_digest(each.actions.state_delta.get(key)) != value)
+    return next(iter(written), None)
 
 
 def _parts(value: Any) -> list[tuple[Any, Any]]:

@@ -14,7 +14,7 @@ from amends.adk._copies import check_request, hidden_in
 from amends.adk._history import tool_calls
 from amends.adk._outputs import output_delta
 from amends.adk._own_steps import open_turns
-from amends.adk._replays import check_outputs, replay
+from amends.adk._replays import replay
 from amends.adk._run import calls_in_turn, current_run, identify, written
 from amends.adk._steps import Action, Request, Result, slug
 from amends.adk._turns import has_plugins, note_arguments, note_replay, reuse_step
@@ -147,9 +147,9 @@ class SagaTool(BaseTool):
             tool_context.actions.skip_summarization = True
             return {"error": "This call has not run yet. It waits for the user's confirmation."}
         is_first = result.step in run.steps.inherited and result.step not in requested and not request.delegated
-        return self._respond(result, tool_context, is_first=is_first)
+        return await self._respond(result, tool_context, is_first=is_first)
 
-    def _respond(self, result: Result, context: ToolContext, *, is_first: bool) -> Any:
+    async def _respond(self, result: Result, context: ToolContext, *, is_first: bool) -> Any:
         """Store and return a result. A finished turn that runs again gets what it got the first time.
 
         `is_first` says that the result is an earlier run's, and that this run had not requested it yet.
@@ -161,8 +161,7 @@ class SagaTool(BaseTool):
         if not (result.repeated and _has_written(context, self.output_key)):
             context.state.update(outputs)
         elif reruns:
-            replay(run, context.agent_name, outputs)
-            check_outputs(run, context.agent_name, outputs)
+            await replay(run, context.agent_name, outputs)
         response = {"status": "done"} if response in (None, {}) else response
         is_repeat = result.repeated and not any(each.is_declared for each in reruns)
         return {"already_done": True, "result": response} if is_repeat else response

@@ -17,8 +17,8 @@ from google.genai import types
 from amends.adk._history import descendants
 from amends.adk._inputs import value_digest
 from amends.adk._own_steps import assume, open_turns
-from amends.adk._past_events import repeat_events
-from amends.adk._replays import check_outputs, end_replay, replay_turn
+from amends.adk._past_events import has_results, repeat_events
+from amends.adk._replays import end_replay, replay, restore
 from amends.adk._reruns import ADVICE, CODE, MAY_BE_DUE, MODEL, PROGRESS, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children, is_custom
 from amends.adk._run import call_event, written
@@ -86,7 +86,7 @@ async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContex
             return False, f"{name} started again, and its input does not show whether its turn is finished: {ADVICE}"
         if is_equal:
             assume_sent(run, [name] if restarts.stages_in(name, number) else [])
-            replay_turn(run, name, number)
+            await replay(run, name, restarts.outputs_of(name, number))
             repeat_events(run, agent, ctx, number, is_finished=True)
             restarts.take_turn(name, number)
             return True, ""
@@ -126,7 +126,7 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
         if not (is_equal := await _has_equal_requests(run, agent, ctx, number)):
             problem = "cannot compare its requests with" if is_equal is None else "has other requests than"
             return False, f"{parent} started again, and {name} {problem} its finished turn: {SAME_ITEMS}"
-        _skip(run, agent, ctx, number)
+        await _skip(run, agent, ctx, number)
         return True, ""
     if not is_certain:
         reruns.left[name] = finished - (number if number < finished else 0)
@@ -154,12 +154,12 @@ def _check_unfinished(run: Run, agent: BaseAgent, given: Input, parent: str) -> 
         assume(run, f"{parent} started again, and {name} continued an unfinished turn with another input: {ADVICE}")
 
 
-def _skip(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> None:
+async def _skip(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> None:
     turns, is_unchecked = run.restarts.doubts.of[agent.name], _was_supplied(run, agent)
     turns.is_assumed |= is_unchecked if turns.is_declared else run.restarts.reruns.has_steps(agent.name)
     if is_unchecked:
         run.restarts.reruns.skip_unchecked(agent.name)
-    replay_turn(run, agent.name, number)
+    await replay(run, agent.name, run.restarts.outputs_of(agent.name, number))
     repeat_events(run, agent, ctx, number, is_finished=True)
     run.restarts.pass_turns(agent.name, number)
     run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)
@@ -186,7 +186,7 @@ def _forget_ends(run: Run, agent: BaseAgent) -> None:
             run.ctx.end_of_agents.pop(each.name, None)
 
 
-def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None:
+async def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None:
     """Clear what earlier turns have left in the state and in a built-in group. ADK resets only a `LoopAgent`'s."""
     if not (run.ctx.is_resumable and run.restarts.custom_callers(agent.name)):
         return
@@ -196,7 +196,7 @@ def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None:
         end_replay(run, ctx.branch)  # The turn is new or unfinished.
         finished = run.restarts.turns_of(agent.name)[1]
         if agent.name in run.ctx.agent_states:
-            check_outputs(run, agent.name, run.restarts.outputs_of(agent.name, finished)[0])
+            await restore(run, agent.name, run.restarts.outputs_of(agent.name, finished))
             _continue_turn(run, agent, ctx, finished)
     if not (is_custom(agent) or isinstance(agent, LlmAgent) or agent.name in run.ctx.agent_states):
         for each in descendants(agent.sub_agents):
@@ -214,8 +214,11 @@ def _continue_turn(run: Run, agent: BaseAgent, ctx: InvocationContext, number: i
     events = (each for each in run.restarts.events_of(agent.name, number) if not each.long_running_tool_ids)
     final = (each for each in events if each.content and each.is_final_response())
     run.restarts.continued[agent.name] = any(not each.actions.requested_tool_confirmations for each in final)
-    if _is_declared(run, agent.name):  # Code that continues midway has already used these events.
+    if _is_declared(run, agent.name):
         repeat_events(run, agent, ctx, number, is_finished=False)
+    elif has_results(run, agent, ctx, number):  # Code that continues midway has already used them.
+        parent = run.restarts.custom_callers(agent.name)[-1]
+        assume(run, f"{parent} started again, and did not get the earlier results of {agent.name}'s turn: {ADVICE}")
 
 
 def check_ends(run: Run, agents: Iterable[str]) -> None:
@@ -410,13 +413,17 @@ def _answers(run: Run, agent: str, keys: list[str]) -> dict[str, Any]:
 
 
 def note_results(run: Run, event: Event) -> None:
-    """Add the facts of the results that plain and read-only tools have given a model."""
+    """Add the facts of the results that plain and read-only tools have given a model.
+
+    An interim result is no fact. It may hold a new ticket each time, or be lost if the caller stops at the question.
+    """
+    asked = {*event.actions.requested_tool_confirmations, *event.actions.requested_auth_configs}
     reruns, responses = run.restarts.reruns, event.get_function_responses()
     turns = custom_children(run.restarts.paths[event.author]) if event.author in run.restarts.paths else open_turns(run)
     for each in responses:
-        if each.id in reruns.plain_calls and turns:
+        if (event.author, each.id) in reruns.plain_calls and each.id not in asked and turns:
             reruns.add(turns, fact(CODE, event.author, value_digest([each.name, each.response])))
-    reruns.plain_calls -= {each.id for each in responses}
+    reruns.plain_calls -= {(event.author, each.id) for each in responses}
 
 
 def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) -> list[str]:

@@ -160,9 +160,9 @@ class Watcher(BasePlugin):
             return answer
         if (turn := run.turn_of(tool_context)) and not isinstance(tool, SagaTool):
             turn.is_supplied |= tool.name not in ("exit_loop", "transfer_to_agent")
-        is_plain = not isinstance(tool, AgentTool | RecordedTool)
+        is_plain = not (isinstance(tool, AgentTool | RecordedTool) or tool.is_long_running)
         if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
-            run.restarts.reruns.plain_calls.add(tool_context.function_call_id)
+            run.restarts.reruns.plain_calls.add((tool_context.agent_name, tool_context.function_call_id))
         outer = run.delegate_of(tool_context.session)
         # Each call has its own task, so this ends with it.
         actions = outer.actions if outer else tool_context.actions
@@ -182,7 +182,7 @@ class Watcher(BasePlugin):
         self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context, error: BaseException
     ) -> None:
         if (run := CURRENT.get()) and isinstance(error, Exception):
-            run.raised.add(tool_context.function_call_id)
+            run.raised.add((tool_context.agent_name, tool_context.function_call_id))
             if isinstance(tool, AgentTool):
                 await run.fail(error)
 
@@ -225,6 +225,8 @@ def observe(run: Run, event: Event) -> str:
     if turn is not None:
         turn.seen = True
         _mark(run, turn, event)
+    if turn is not None and event.actions.state_delta and (text := text_of(event)):
+        _note_plan(run, turn, text)
     if turn is not None and event.content:
         turn.skipped |= event.actions is turn.context.actions
         turn.streaming = bool(event.partial)
@@ -324,11 +326,15 @@ async def _add_turn(run: Run, turn: Turn) -> None:
     if previous and previous.ended and _has_lost_response(previous):  # A queued partial event would go to the new turn.
         await run.fail(_incomplete(turn.agent.name))
     run.started[id(turn.agent)] = turn.agent
-    if getattr(turn.agent, "output_key", None) and (schema := getattr(turn.agent, "output_schema", None)):
-        run.unrecorded_schemas.append(schema)
+    _note_plan(run, turn, "")
     run.turns[turn.context.invocation_id, turn.context.branch, turn.agent.name] = turn
     if delegate := DELEGATE.get():
         delegate.turns.append(turn)
+
+
+def _note_plan(run: Run, turn: Turn, text: str) -> None:
+    if getattr(turn.agent, "output_key", None) and (schema := getattr(turn.agent, "output_schema", None)):
+        run.unrecorded_plans.append((schema, text))
 
 
 def model_failure(event: Event) -> str:
@@ -372,7 +378,7 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     if marker is not None:
         cancel_turn(run, agent.name)
     else:
-        start_turn(run, agent, context.get_invocation_context())
+        await start_turn(run, agent, context.get_invocation_context())
     detour = run.restarts.enter(agent.name)
     if reason := reason or ("" if run.is_strict else detour):
         await run.fail(reason)
