@@ -190,7 +190,6 @@ class Looping(Custom):
                 world.skip(child.name)
                 continue
             models = child.sub_agents if not isinstance(child, LlmAgent) else [child]
-            world.items |= {each.name: item[-1] for each in models}
             world.hidden |= {each.name for each in models if way > 3}
             if way == 0:
                 yield self.event(ctx).model_copy(update={"content": types.ModelContent(item)})
@@ -199,6 +198,7 @@ class Looping(Custom):
             elif way == 2:
                 ctx.session.state[self.name] = item
             for each in models:
+                each.model.item = item[-1]
                 if way > 4:
                     each.before_model_callback = [each.model.see, partial(add_item, item)]
                 each.instruction = {3: item, 4: lambda context, item=item: item}.get(way, "")
@@ -283,6 +283,8 @@ class Model(BaseLlm):
     text: str = "Done."
     context: Any = None
     exit_at: int = 0
+    item: str = ""
+    """The item of a `Looping` parent. Two concurrent processes can be at different items."""
 
     def see(self, callback_context, llm_request):
         self.context = callback_context
@@ -319,7 +321,7 @@ class Model(BaseLlm):
         elif self.exit_at and not responses and (ended + 1) % self.exit_at == 0:
             parts = [types.Part.from_function_call(name="exit_loop", args={})]
         elif turn:
-            item = self.world.iteration(self.node.name, ended, responses)
+            item = self.world.iteration(self.node.name, self.item, ended, responses)
             tag = f"{self.world.tag(self.node.name, self.context)}x{item}"
             parts = [self.call(each, tag, number) for number, each in enumerate(turn)]
         elif "finish_task" in llm_request.tools_dict:

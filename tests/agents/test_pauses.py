@@ -7,7 +7,7 @@ from unittest.mock import ANY
 import pytest
 from google.adk.agents import BaseAgent, LiveRequestQueue, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.agents.run_config import RunConfig
-from google.adk.events import RequestInput
+from google.adk.events import Event, RequestInput
 from google.adk.models.base_llm_connection import BaseLlmConnection
 from google.adk.models.llm_response import LlmResponse
 from google.adk.runners import InMemoryRunner
@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from amends.adk import saga_stage, saga_tool
 from tests.agents.apps import Custom
-from tests.agents.chat import Job, Model, agent, effects, hooks, rehearsed, work
+from tests.agents.chat import Job, Model, agent, effects, hooks, never, rehearsed, work
 
 RUNNING, COMMITTED = ("running", ""), ("committed", "")
 
@@ -212,6 +212,22 @@ async def test_task_sub_agent_talks_with_the_user(chat, place):
     clerk.model.calls += [("work", {"name": "b"}), ("finish_task", {"result": "done"})]
     assert (await chat.send("Large."), effects) == (COMMITTED, ["a", "b", "c"])
     assert "Large." in clerk.model.requests[-1]
+
+
+@pytest.mark.parametrize("crashes", [0, 1, 2])
+@rehearsed
+async def test_task_keeps_its_output_after_a_crash_in_finish_task(chat, crashes):
+    clerk = agent("clerk", "a", ("finish_task", {"result": "done"}), mode="task", output_key="note")
+    boss = agent("boss", ("clerk", {"request": "go"}), "b", sub_agents=[clerk])
+
+    def at(parts):
+        return lambda event: any(each.name == "finish_task" for each in parts(event))
+
+    kills = [*[at(Event.get_function_calls), at(Event.get_function_responses)][:crashes], never]
+    outcome = await chat.start(Workflow(name="app", edges=[("START", chat.sequence(boss))]), True, kill=kills[0])
+    for kill in kills[1:]:
+        outcome = await chat.resume(kill=kill)
+    assert (outcome, effects, chat.state["note"]) == (COMMITTED, ["a", "b"], {"result": "done"})
 
 
 @rehearsed

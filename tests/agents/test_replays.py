@@ -249,6 +249,14 @@ async def test_credential_of_a_later_agent_is_no_input(chat):
     assert (await finish(chat, root), effects) == (UNPROVEN, ["tea"])
 
 
+@pytest.mark.parametrize("resume", FORMS)
+@rehearsed
+async def test_nested_sequence_does_not_repeat_its_first_stage_after_a_crash(chat, resume):
+    inner = chat.sequence(buying("tea"), buying("cup"), name="inner")
+    await chat.start(chat.sequence(in_turn(inner), resume=resume), True, kill=lambda event: event.author == "tea")
+    assert (await chat.resume(), effects) == (COMMITTED, ["tea", "cup"])
+
+
 @rehearsed
 async def test_finished_inner_agent_does_not_ask_again(chat):
     signing = LlmAgent(

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import random
+import traceback
 import warnings
 from collections import Counter
 from contextlib import suppress
@@ -87,6 +88,7 @@ class World:
 
     def warn(self, message, *arguments, **options):
         self.log.append(message % arguments)
+        self.log += traceback.format_exception(options["exc_info"]) if "exc_info" in options else []
 
     def doubt(self, cause):
         """Note code that may have chosen twice. "rerun" must roll it back, and the default may commit as unproven."""
@@ -149,13 +151,10 @@ class World:
             return next(call.args["request"] for call in calls if context.branch.endswith(f"@{call.id}"))
         return "t"
 
-    def iteration(self, name, ended, responses):
+    def iteration(self, name, item, ended, responses):
         """Return what a model works on. Outside a `LoopAgent`, it makes the same calls if its turn runs again."""
         is_looped = any(each.name == name and times > 1 for each, times in walk(self.case.tree))
-        item, is_rerun = (
-            self.items.get(name, ended if is_looped else 0),
-            (found := CURRENT.get()) and found.restarts.reruns.active,
-        )
+        item, is_rerun = item or (ended if is_looped else 0), (found := CURRENT.get()) and found.restarts.reruns.active
         if is_rerun and isinstance(item, int) and item and (name, item) not in self.started:
             self.excuses.add("a model counted a repeated turn as its next iteration")
         self.started.add((name, item))

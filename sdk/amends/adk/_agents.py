@@ -212,9 +212,12 @@ def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall]) -> str:
     handled = {
         each.event.id for each in calls if (each.event.author, each.call.id) in run.raised and not each.responded
     }
+    # A sub-agent that has failed may have succeeded in a retry.
+    retried = {each.branch for each in run.history.events() if each.error_code}
     for each in calls:
+        is_done = each.responded or (each.caller and each.event.branch in retried)
         has_model = isinstance(agent.find_agent(each.owner) or run.adopted.get(each.owner), LlmAgent)
-        if has_model and each.event.id not in handled and (each.blocked or not (each.responded or each.caller)):
+        if has_model and each.event.id not in handled and (each.blocked or not is_done):
             return f"{each.event.author} ended before its call of {each.call.name} had a result"
     return ""
 

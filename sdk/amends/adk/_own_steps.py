@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.llm_agent import LlmAgent
+from google.adk.errors import StaleSessionError
 from google.adk.events import Event
 
 from amends.adk._append import append_event
@@ -204,7 +205,12 @@ async def _store(run: Run, metadata: dict[str, Any], state: dict[str, Any] | Non
         )
         event.actions.state_delta = state or {}
         run.known.add(event.id)
-        await append_event(ctx.session_service, ctx.session, event)
+        try:
+            await append_event(ctx.session_service, ctx.session, event)
+        except StaleSessionError as error:  # A concurrent run is further on, so it decides.
+            run.steps.saga.detach()
+            run.failure = run.failure or error
+            raise
         hide_records(run)
 
 

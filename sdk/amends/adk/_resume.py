@@ -17,7 +17,17 @@ from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDepr
 from google.adk.events import EventActions
 from google.genai import types
 
-from amends.adk._history import REPEATED, USER, ancestors, descendants, is_parallel, is_within, text_of, tool_calls
+from amends.adk._history import (
+    REPEATED,
+    USER,
+    Link,
+    ancestors,
+    descendants,
+    is_parallel,
+    is_within,
+    text_of,
+    tool_calls,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -69,12 +79,18 @@ def progress_in(events: Sequence[Event], agents: Mapping[str, BaseAgent]) -> Pro
     progress = Progress()
     for event in (each for each in events if each.author in agents):
         progress.add(event, agents[event.author])
+        for name in agents.keys() & _sequences_above(agents[event.author]):  # They record no state at their start.
+            progress.states.setdefault(name, {})
     progress.ends.update(progress.returning)
     # Earlier releases let ADK end an agent that still waited.
     waiting = [agents.get(each.owner) for each in tool_calls(events) if each.is_open or each.is_unused]
     for name in {each.name for agent in waiting if agent for each in (agent, *ancestors(agent))}:
         del progress.ends[name]
     return progress
+
+
+def _sequences_above(agent: BaseAgent) -> list[str]:
+    return [each.parent_agent.name for each in (agent, *ancestors(agent)) if isinstance(each.parent_agent, Link)]
 
 
 def is_loop(agent: BaseAgent) -> bool:

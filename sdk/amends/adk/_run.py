@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
+from google.adk.errors import StaleSessionError
+
 from amends._client.effect import describe
 from amends.adk._history import REMARKS, STATE_KEYS, text_of
 from amends.adk._restarts import Restarts
@@ -173,7 +175,8 @@ class Run:
     @property
     def is_cut_off(self) -> bool:
         """Whether the run has failed and cannot roll back. A later run may continue the saga."""
-        return not self.is_decided and isinstance(self.failure, CoordinatorUnavailableError | DriverReplacedError)
+        causes = (CoordinatorUnavailableError, DriverReplacedError, StaleSessionError)
+        return not self.is_decided and isinstance(self.failure, causes)
 
     def is_below(self, name: str, agent: str) -> bool:
         """Return whether `name` is `agent` or runs under it, even outside `sub_agents`."""

@@ -14,6 +14,7 @@ from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.plugins.plugin_manager import PluginManager
 from google.adk.tools.agent_tool import AgentTool
 from google.genai import types
+from pydantic import TypeAdapter
 
 from amends.adk._history import (
     ANSWER,
@@ -477,6 +478,8 @@ async def _add_watcher(callback_context: Context) -> None:
 async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], context: Context) -> dict[str, Any]:
     """Run a task sub-agent. ADK does that only for an agent that is itself a node, and otherwise drops the call."""
     call = context.function_call_id
+    if (unreported := _unreported_output(agent, context)) is not None:
+        return unreported
     try:
         output: Any = await context.run_node(
             agent, arguments, run_id=call, use_sub_branch=True, override_isolation_scope=call, raise_on_wait=True
@@ -487,7 +490,31 @@ async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], conte
     except BaseException as error:  # A task without a result counts as waiting, even after its model's error.
         if is_interruption(error) and (reason := _last_error(_events_under(context))):
             await run.fail(reason)
+        elif is_interruption(error) and (unreported := _unreported_output(agent, context)) is not None:
+            return unreported
         raise
+    return _as_result(output)
+
+
+def _unreported_output(agent: BaseAgent, context: Context) -> dict[str, Any] | None:
+    """Return the output of a task whose `finish_task` call a crash interrupted. ADK completes the call but drops it."""
+    events = [each for each in _events_under(context) if each.author == agent.name]
+    calls = [call for each in events for call in each.get_function_calls() if call.name == "finish_task"]
+    results = [
+        one.response or {} for each in events for one in each.get_function_responses() if one.name == "finish_task"
+    ]
+    is_finished = calls and len(results) == len(calls) and "error" not in results[-1]
+    if not is_finished or any(each.output is not None for each in events):
+        return None
+    arguments, schema = calls[-1].args or {}, getattr(agent, "output_schema", None)
+    is_object = schema is None or TypeAdapter[Any](schema).json_schema().get("type") == "object"
+    output: Any = arguments if is_object else arguments.get("result", arguments)
+    if key := getattr(agent, "output_key", None):
+        context.state[key] = output
+    return _as_result(output)
+
+
+def _as_result(output: Any) -> dict[str, Any]:
     return cast("dict[str, Any]", output) if isinstance(output, dict) else {"output": output}
 
 
