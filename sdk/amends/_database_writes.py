@@ -6,21 +6,24 @@ imported, and nothing here imports an ORM before the application has.
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import re
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
-from amends import _thread_variables
+from amends import _started_work
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable
+    from contextlib import AbstractContextManager
 
     from django.db.backends.base.base import BaseDatabaseWrapper
     from sqlalchemy import Connection
@@ -38,6 +41,9 @@ _SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\w+)")
 
 REMEMBERED_CALLS = 1024
 
+_Pending: TypeAlias = "tuple[BaseException | None, Callable[[], bool]]"
+"""The refusal that was known when some work began, and a test of whether that work goes on."""
+
 
 @dataclass(eq=False, slots=True)
 class _Write:
@@ -48,7 +54,9 @@ class _Write:
 
 
 class DatabaseWrites:
-    """The writes of one action or effect. Only those that precede an HTTP request, or run beside one, count.
+    """The writes of one action or effect. Those before an HTTP request count, and those beside a refused one.
+
+    Code that has seen the latest refusal writes on purpose, as in `except HttpRejected`. Its writes do not count.
 
     Args:
         in_earlier_attempt: Whether an earlier attempt of this call may have committed writes. None if this process
@@ -57,88 +65,111 @@ class DatabaseWrites:
     Attributes:
         has_queried: A statement has read or tried to change the application's rows.
         may_have_missed: A request has ended after an import that came too late to watch every statement.
+        is_closed: An effect was reported as rejected, so the rest of its block may not write unless it knows that.
     """
 
     __slots__ = (
         "_counted",
-        "_has_request",
         "_in_earlier_attempt",
-        "_is_closed",
         "_is_recording",
-        "_may_commit",
+        "_owner",
+        "_refusal",
         "_threads",
+        "_transactions",
         "_watched_count",
         "_writes",
         "has_queried",
+        "is_closed",
         "may_have_missed",
     )
 
     def __init__(self, *, in_earlier_attempt: bool | None = False) -> None:
         self._in_earlier_attempt = in_earlier_attempt
         self._writes: list[_Write] = []
-        self._may_commit: list[Callable[[], bool]] = []
-        self._threads: list[threading.Thread] = []
+        self._transactions: list[_Pending] = []
+        self._threads: list[_Pending] = []
         self._counted, self._is_recording = 0, True
-        self._has_request = self._is_closed = False
+        self._refusal: BaseException | None = None
+        self._owner: object = None
         self._watched_count: int | None = None
-        self.has_queried = self.may_have_missed = False
+        self.has_queried = self.may_have_missed = self.is_closed = False
 
     @contextmanager
     def recording(self) -> Generator[None]:
         """Record the writes of the block, and of its tasks, threads and calls in thread pools."""
         _watch_loaded_orms()
         self._watched_count = len(_watched)
+        if _watched:
+            with suppress(RuntimeError):  # no loop
+                self._owner = asyncio.current_task()
         outer = _recorders.get()
         _recorders.set((*outer, self))
         try:
             yield
         finally:
-            self._is_recording = False
+            self._is_recording, self._owner = False, None
             _recorders.set(outer)  # A token would fail if the block ended in another task.
+
+    def seen_refusal(self) -> BaseException | None:
+        """Return the latest refusal, if the calling code has seen it."""
+        seen = (_refusal_of_task.get(), sys.exception(), getattr(_handed_over, "refusal", None))
+        return self._refusal if any(each is self._refusal for each in seen) else None
 
     def begin(self, may_commit: Callable[[], bool]) -> None:
         """Announce a write, with a test of whether its statement or transaction is still open."""
-        if _after_request.get() is self:
+        if not self._is_recording:
             return
-        if self._is_recording:
-            self._may_commit.append(may_commit)  # first, so that `close` sees the write or the write sees `close`
-        if self._is_closed and not _thread_variables.in_started_thread.get():
+        seen = self.seen_refusal()
+        self._transactions.append((seen, may_commit))  # first, so that a refusal sees the write or the write sees it
+        if self.is_closed and seen is None:
             raise AmendsError(
-                "this task cannot write to the database, because its step was refused and reported that it did "
+                "this task cannot write to the database, because its effect was refused and reported that it did "
                 "nothing: await the write before or after send(), not beside it"
             )
 
-    def add_thread(self, thread: threading.Thread) -> None:
-        """Record a thread. It may work for others too, so its late writes cannot be refused as a task's are."""
-        if self._is_recording and _after_request.get() is not self:
-            self._threads.append(thread)
+    def add_thread(self, is_running: Callable[[], bool]) -> None:
+        """Record a thread, or a call in a thread pool."""
+        if self._is_recording:
+            self._threads.append((self.seen_refusal(), is_running))
 
     def add(self, write: _Write) -> None:
         """Record a write, unless a task has outlived the block."""
         if self._is_recording:
             self._writes.append(write)
-            if self._has_request and _after_request.get() is not self:
+            if self._refusal is not None and self.seen_refusal() is None:
                 self._counted = len(self._writes)
 
-    def close(self) -> bool:
-        """Forbid further writes beside a request, because a refusal is reported. Return whether one may yet commit."""
-        self._is_closed = self._has_request
-        return self._has_request and any(may_commit() for may_commit in tuple(self._may_commit))
-
-    def count(self) -> None:
+    def count(self, refusal: BaseException | None = None) -> None:
         """Count the writes so far, because a request of this task has ended."""
-        self._has_request = True
+        if refusal is not None:
+            self._refusal = refusal
+            _refusal_of_task.set(refusal)
         self._counted = len(self._writes)
-        _after_request.set(self)
         _watch_loaded_orms()
         self.may_have_missed = self._watched_count is not None and self._watched_count < len(_watched)
         if self._in_earlier_attempt is None and self.has_queried:
             self._in_earlier_attempt = True  # As with `get_or_create`, the query may have found that attempt's row.
 
+    def _is_beside_refusal(self, pending: list[_Pending]) -> bool:
+        refusal = self._refusal
+        return refusal is not None and any(seen is not refusal and is_open() for seen, is_open in tuple(pending))
+
     @property
-    def has_running_thread(self) -> bool:
-        """Whether a thread that started before a request, or beside one, may yet write."""
-        return self._has_request and any(each.is_alive() for each in self._threads)
+    def may_commit(self) -> bool:
+        """Whether a write before a refusal, or beside one, is in an open transaction."""
+        return self._is_beside_refusal(self._transactions)
+
+    @property
+    def has_running_work(self) -> bool:
+        """Whether a task or thread that has not seen the refusal may yet write."""
+        if self._refusal is None or not _watched:
+            return False
+        return self._is_beside_refusal(self._threads) or any(
+            task is not self._owner
+            and self in context.get(_recorders, ())
+            and context.get(_refusal_of_task) is not self._refusal
+            for task, context in _started_work.running_tasks()
+        )
 
     @property
     def in_earlier_attempt(self) -> bool:
@@ -148,8 +179,9 @@ class DatabaseWrites:
     @property
     def is_clean(self) -> bool:
         """Whether it is certain that no attempt so far has committed a write."""
+        is_running = any(is_running() for _, is_running in tuple(self._threads)) or self.has_running_work
         is_complete = self._in_earlier_attempt is False and not self.may_have_missed
-        return is_complete and not self.has_running_thread and not any(each.committed for each in self._writes)
+        return is_complete and not is_running and not any(each.committed for each in self._writes)
 
     @property
     def executed(self) -> bool:
@@ -189,7 +221,9 @@ class EarlierAttempts:
 
 
 _recorders: ContextVar[tuple[DatabaseWrites, ...]] = ContextVar("amends_database_writes", default=())
-_after_request: ContextVar[DatabaseWrites | None] = ContextVar("amends_after_request", default=None)
+_refusal_of_task: ContextVar[BaseException | None] = ContextVar("amends_refusal_of_task", default=None)
+_handed_over = threading.local()
+"""Holds the refusal that a thread's starter had seen. `asyncio.to_thread` would hide a context variable."""
 _lock = threading.Lock()
 _unwatched: dict[str, Callable[[], None]] = {}
 """For each ORM's module, the function that starts to watch it."""
@@ -221,15 +255,27 @@ def _watch_loaded_orms() -> None:
         with _lock:
             for module in [each for each in _unwatched if each in sys.modules]:
                 if not _watched:
-                    _thread_variables.carry(_recorders, _after_request, on_application_thread=_on_thread)
+                    _started_work.follow_threads(_recorders.get, _follow_thread)
                 _unwatched[module]()
                 _watched.append(module)
                 del _unwatched[module]
 
 
-def _on_thread(thread: threading.Thread) -> None:
-    for each in _recorders.get():
-        each.add_thread(thread)
+def _follow_thread(is_running: Callable[[], bool]) -> Callable[[], AbstractContextManager[None]]:
+    recorders = _recorders.get()
+    for each in recorders:
+        each.add_thread(is_running)
+    return partial(_in_thread, recorders, recorders[-1].seen_refusal())
+
+
+@contextmanager
+def _in_thread(recorders: tuple[DatabaseWrites, ...], refusal: BaseException | None) -> Generator[None]:
+    token, _handed_over.refusal = _recorders.set(recorders), refusal
+    try:
+        yield
+    finally:
+        _recorders.reset(token)
+        _handed_over.refusal = None
 
 
 def django_statement_text(sql: Any, connection: BaseDatabaseWrapper) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 import uuid
 from collections.abc import Coroutine
@@ -15,6 +16,7 @@ import httpx
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._client.effect import database_writes_of
+from amends._started_work import note_application
 from amends.http import _exchange
 from amends.http._options import DEADLINE_HEADER, HTTPX_OPTIONS, KEY_HEADER, SAFE_METHODS, SendOptions, check
 from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url
@@ -72,6 +74,7 @@ def send(
     """
     _check_client(client)
     check(method, options)
+    note_application(getattr(inspect.currentframe(), "f_back", None))
     sending = _Call(client, method.upper(), url, options).run()
     return sending if isinstance(client, httpx.AsyncClient) else run_sync(sending)
 
@@ -129,7 +132,7 @@ class _StepScope:
         sent = {"traceparent": self._step.traceparent, "tracestate": self._step.tracestate}
         return _current_trace() or {name: value for name, value in sent.items() if value}
 
-    def refuse(self, refusal: NotDone) -> NoReturn:
+    async def refuse(self, refusal: NotDone, *, blocking: bool) -> NoReturn:
         raise refusal
 
 
@@ -155,10 +158,10 @@ class _EffectScope:
     def trace_headers(self) -> dict[str, str]:
         return _current_trace()
 
-    def refuse(self, refusal: NotDone) -> NoReturn:
-        if doubt := self.writes.doubt_of_effect(refusal):
+    async def refuse(self, refusal: NotDone, *, blocking: bool) -> NoReturn:
+        await self.writes.settle(self._effect.remaining.total_seconds(), blocking=blocking)
+        if doubt := self.writes.doubt(refusal) or self.writes.close_effect(refusal):
             raise doubt
-        self.writes.closed = True
         self._effect.reject(f"{refusal.reason}: {refusal}" if isinstance(refusal, Rejected) else str(refusal))
 
 
@@ -186,17 +189,20 @@ class _Call:
             self._scope.writes.add(self._write)
 
     async def run(self) -> httpx.Response:
+        refusal: NotDone | None = None
         try:
             result = await self._attempt()
+            refusal = result if isinstance(result, NotDone) else None
         finally:
             if self._write is not None:
                 self._write.state = self._state
             if not self._options.get("ignore_database_writes"):
-                self._scope.writes.count_database_writes()
+                self._scope.writes.count_database_writes(refusal)
         if isinstance(result, httpx.Response):
             return result
         if isinstance(result, NotDone):
-            result = self._scope.writes.doubt(result) or self._scope.refuse(result)
+            blocking = isinstance(self._client, httpx.Client)
+            result = self._scope.writes.doubt(result) or await self._scope.refuse(result, blocking=blocking)
         raise result
 
     async def _attempt(self) -> Result:

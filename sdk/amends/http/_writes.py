@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -10,6 +12,9 @@ from enum import Enum, auto
 from amends._database_writes import DatabaseWrites
 from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
 from amends.participant.errors import NotDone, Rejected
+
+MAX_SETTLE_S, SETTLE_POLL_S = 2.0, 0.02
+"""A refusal waits for the step's other tasks and threads, for at most half of the time left."""
 
 
 class State(Enum):
@@ -71,9 +76,20 @@ class Writes:
             self._latest_by_key[write.key] = write
             self._writes.append(write)
 
-    def count_database_writes(self) -> None:
+    def count_database_writes(self, refusal: NotDone | None) -> None:
         """Let the database writes so far contradict a refusal, once they are committed."""
-        self._database.count()
+        self._database.count(refusal)
+
+    async def settle(self, remaining_s: float | None, *, blocking: bool) -> None:
+        """See `RemoteWrites`."""
+        limit_s = MAX_SETTLE_S if remaining_s is None else min(MAX_SETTLE_S, remaining_s / 2)
+        now = time.monotonic if blocking else asyncio.get_running_loop().time
+        end_s = now() + limit_s
+        while self._database.has_running_work and now() < end_s:
+            if blocking:
+                time.sleep(SETTLE_POLL_S)  # noqa: ASYNC251 - a sync handler has no loop
+            else:
+                await asyncio.sleep(SETTLE_POLL_S)
 
     def first_sent(self) -> str | None:
         """See `RemoteWrites`."""
@@ -84,15 +100,20 @@ class Writes:
         sent = self.first_sent()
         return None if sent is None else _unknown(refusal, f"the step sent {sent}")
 
-    def doubt_of_effect(self, refusal: NotDone) -> HttpOutcomeUnknownError | None:
-        """Return the error that replaces an effect's refusal, which is reported before an open transaction ends."""
+    def close_effect(self, refusal: NotDone) -> HttpOutcomeUnknownError | None:
+        """Forbid further writes, or return the error that replaces the refusal.
+
+        An effect's rejection is reported before an open transaction ends, so its writes count too.
+        """
+        self._database.is_closed = True  # first, so that a concurrent write either fails or is seen
         why = self._database_doubt(in_open_transactions=True)
+        self.closed = self._database.is_closed = why is None
         return None if why is None else _unknown(refusal, why)
 
     def _database_doubt(self, *, in_open_transactions: bool) -> str | None:
         database = self._database
-        is_running = database.has_running_thread  # first, because a thread may write just before it ends
-        may_commit = database.close() and not self._in_barrier()
+        is_running = database.has_running_work  # first, because a thread may write just before it ends
+        may_commit = database.may_commit and not self._in_barrier()
         if may_commit or (database.executed if in_open_transactions else database.committed):
             return (
                 "the step had written to a database: write after send(), give the write its own step, or pass "
@@ -100,8 +121,8 @@ class Writes:
             )
         if is_running:
             return (
-                "a thread that the step started is still running and may write to a database: join it before send(), "
-                "start it afterwards, or pass ignore_database_writes=True"
+                "a task or thread that the step started is still running and may write to a database: wait for it, "
+                "start it after send(), or pass ignore_database_writes=True"
             )
         if database.may_have_missed:
             return (

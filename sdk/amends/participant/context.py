@@ -105,6 +105,9 @@ class ServedCall(NamedTuple):
 class RemoteWrites(Protocol):
     """The requests with side effects that a handler has sent through `amends.http`."""
 
+    async def settle(self, remaining_s: float | None, *, blocking: bool) -> None:
+        """Wait briefly for the tasks and threads that ran beside a refused request, because they may write."""
+
     def review(self, error: BaseException | None) -> BaseException | None:
         """Return the exception that ends the call, given the handler's own. None means that it returned."""
 

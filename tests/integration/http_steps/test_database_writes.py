@@ -2,12 +2,14 @@
 
 import asyncio
 import inspect
+import operator
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from multiprocessing.pool import ThreadPool
 from types import SimpleNamespace
@@ -21,9 +23,9 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import amends.django
-from amends import Rejected, Service, StepRejected, barrier
+from amends import Rejected, Service, StepRejected, TryLater, barrier
 from amends._database_writes import django_statement_text
-from amends.http import HttpOutcomeUnknownError, HttpRejected, send
+from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes, send
 from amends.testing import Rehearsal, run
 from tests.integration.http_steps.test_sagas import Stay
 from tests.support.barrier.django_rig import django_rig_at
@@ -40,6 +42,11 @@ REJECTED, UNKNOWN = "FAILED_PRECONDITION", "UNKNOWN"
 def request(status=402, client_class=httpx.Client, **options):
     client = client_class(transport=httpx.MockTransport(lambda _: httpx.Response(status)))
     return send(client, "POST", "http://127.0.0.1", rejected={402: "DECLINED"}, **options)
+
+
+@pytest.fixture
+def short_wait(monkeypatch):
+    monkeypatch.setattr(_writes, "MAX_SETTLE_S", 0.05)
 
 
 class DjangoOrm:
@@ -210,7 +217,7 @@ def closing(work):
 
 
 async def in_own_thread(work):
-    thread = threading.Thread(target=closing, args=[work], daemon=True)
+    thread = threading.Thread(target=work, daemon=True)
     thread.start()
     thread.join()
 
@@ -218,14 +225,14 @@ async def in_own_thread(work):
 async def in_pool_of_own_thread(work):
     def submit():
         with ThreadPoolExecutor() as pool:
-            list(pool.map(closing, [work]))
+            list(pool.map(operator.call, [work]))
 
     await in_own_thread(submit)
 
 
 async def in_multiprocessing_thread(work):
-    with ThreadPool(1) as pool:
-        pool.apply(closing, [work])
+    with Context().run(ThreadPool, 1) as pool:  # as if it had started before the step
+        pool.map(func=operator.call, iterable=[work])
 
 
 @pytest.mark.parametrize(
@@ -241,7 +248,7 @@ async def in_multiprocessing_thread(work):
 )
 async def test_async_action(orm, in_thread):
     async def action():
-        await in_thread(orm.execute)
+        await in_thread(partial(closing, orm.execute))
         await request(client_class=httpx.AsyncClient)
 
     async with serve(action) as call:
@@ -272,7 +279,7 @@ async def test_worker_that_a_step_started_serves_others_too(engine):
 
 
 @pytest.mark.parametrize(("starts", "status"), [("before", UNKNOWN), ("after", REJECTED), ("ignored", REJECTED)])
-async def test_thread_that_outlives_the_refusal(orm, engine, starts, status):
+async def test_thread_that_outlives_the_refusal(short_wait, orm, engine, starts, status):
     go_on = threading.Event()
     thread = threading.Thread(target=closing, args=[lambda: go_on.wait(30) and orm.execute()], daemon=True)
 
@@ -305,44 +312,90 @@ async def test_idle_worker_of_a_library_leaves_a_rejection(engine):
     assert answer.split()[0] == REJECTED
 
 
-@pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
-@pytest.mark.parametrize(
-    ("sibling", "status", "rows"), [("late", REJECTED, 0), ("open", UNKNOWN, 1), ("awaited", UNKNOWN, 1)]
-)
-async def test_write_beside_the_request(orm, engine, in_thread, sibling, status, rows):
-    """`gather` leaves the sibling running when the request is refused."""
-    begun, go_on, ended = threading.Event(), threading.Event(), threading.Event()
+async def in_task(work):
+    await asyncio.sleep(0.05)
+    await asyncio.to_thread(work)
 
-    def write():
-        try:
-            with orm.transaction() as execute:
-                if sibling == "open":
-                    execute()
-                begun.set()
-                go_on.wait(30)
-                if sibling != "open":
-                    execute()
-        finally:
-            connections.close_all()
-            ended.set()
+
+@pytest.mark.parametrize("in_background", [asyncio.to_thread, in_executor, in_task])
+@pytest.mark.parametrize(("writes", "status"), [(True, UNKNOWN), (False, REJECTED)])
+async def test_refusal_waits_for_the_work_beside_it(monkeypatch, orm, engine, in_background, writes, status):
+    """`gather` leaves the sibling running when the request is refused. An earlier request changes nothing."""
+    monkeypatch.setattr(_writes, "MAX_SETTLE_S", 30)
+    was_refused = threading.Event()
+
+    def work():
+        was_refused.wait(30)
+        time.sleep(0.02)
+        orm.execute(INSERT if writes else "SELECT 1")
 
     async def refused():
-        await asyncio.to_thread(begun.wait, 30)
         try:
             await request(client_class=httpx.AsyncClient)
         finally:
-            if sibling == "awaited":
-                go_on.set()
-                await asyncio.to_thread(ended.wait, 30)
+            was_refused.set()
 
     async def action():
-        await asyncio.gather(in_thread(write), refused())
+        await request(200, httpx.AsyncClient, read_only=True)
+        with suppress(TryLater):
+            await request(429, httpx.AsyncClient)
+        await asyncio.gather(in_background(partial(closing, work)), refused())
 
     async with serve(action) as call:
         answer = await call("action")
-        go_on.set()
-        assert await asyncio.to_thread(ended.wait, 30)
-    assert (answer.split()[0], count(engine)) == (status, rows)
+    assert (answer.split()[0], count(engine)) == (status, writes)
+
+
+async def test_worker_task_that_a_refused_step_started_goes_on_writing(short_wait, orm, engine):
+    queue, workers = asyncio.Queue(), []
+
+    async def work():
+        while await queue.get():
+            await asyncio.to_thread(closing, orm.execute)
+
+    async def action():
+        workers[:] = workers or [asyncio.create_task(work())]
+        await request(client_class=httpx.AsyncClient)
+
+    async with serve(action) as call:
+        assert "still running" in await call("action")
+        assert (await call("action", Step(saga_id="s-2"))).split()[0] == REJECTED
+    queue.put_nowait(True)
+    queue.put_nowait(False)
+    await workers[0]
+    assert count(engine) == 1
+
+
+@pytest.mark.parametrize(
+    "refused",
+    [lambda: asyncio.create_task(request(client_class=httpx.AsyncClient)), lambda: asyncio.to_thread(request)],
+    ids=["task", "thread"],
+)
+async def test_handler_may_record_a_refusal_from_another_task(orm, engine, refused):
+    async def action():
+        try:
+            await refused()
+        except HttpRejected:
+            await asyncio.to_thread(closing, orm.execute)
+            raise
+
+    async with serve(action) as call:
+        assert ((await call("action")).split()[0], count(engine)) == (REJECTED, 1)
+
+
+async def test_thread_keeps_a_run_method_for_other_wrappers(engine):
+    """Sentry calls the function behind the method."""
+    ran = []
+
+    def action():
+        thread = threading.Thread(target=ran.append, args=["once"])
+        thread.start()
+        thread.join()
+        ran.append(thread.run.__self__ is thread and inspect.ismethod(thread.run))
+        request()
+
+    async with serve(action) as call:
+        assert ((await call("action")).split()[0], ran) == (REJECTED, ["once", True])
 
 
 async def test_refused_read_rolls_the_barrier_transaction_back(orm, engine):
@@ -355,7 +408,7 @@ async def test_refused_read_rolls_the_barrier_transaction_back(orm, engine):
         assert ((await call("action")).split()[0], count(engine)) == (REJECTED, 0)
 
 
-async def test_open_write_beside_the_request_of_a_barrier_effect(orm, engine):
+async def test_open_write_beside_the_request_of_a_barrier_effect(short_wait, orm, engine):
     begun, go_on = threading.Event(), threading.Event()
 
     def write():
@@ -507,8 +560,9 @@ def test_no_import_order_hides_a_write_on_an_open_connection_of_another_thread(o
     assert subprocess.check_output([sys.executable, "-c", IMPORT_ORDER, order], text=True, timeout=120).strip() == seen
 
 
+@pytest.mark.parametrize("is_beside", [False, True])
 @pytest.mark.parametrize(("writes", "error"), [(True, HttpOutcomeUnknownError), (False, StepRejected)])
-def test_effect_of_a_client_is_undone(engine, writes, error):
+def test_effect_of_a_client_is_undone(engine, writes, error, is_beside):
     service = Service("notes.Effects")
 
     @service.step
@@ -516,13 +570,19 @@ def test_effect_of_a_client_is_undone(engine, writes, error):
         with engine.begin() as connection:
             connection.execute(text("DELETE FROM notes"))
 
+    async def write():
+        await asyncio.sleep(1)
+        with engine.begin() as connection:
+            connection.execute(text(INSERT if writes else "SELECT 1"))
+
     async def pay(client):
         async with (
             client.open(saga_id="s") as saga,
             saga.effect("pay", compensation=erase(Stay()), by_key=True) as effect,
         ):
-            with engine.begin() as connection:
-                connection.execute(text(INSERT if writes else "SELECT 1"))
+            if is_beside:
+                await asyncio.gather(write(), request(client_class=httpx.AsyncClient, effect=effect))
+            await write()
             await request(client_class=httpx.AsyncClient, effect=effect)
 
     async def main():

@@ -56,7 +56,7 @@ from amends.participant.context import (
     step_context,
     step_of,
 )
-from amends.participant.errors import NotInStep, Rejected, TryLater, WiringFault, refusal_in, with_code
+from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, WiringFault, refusal_in, with_code
 
 if TYPE_CHECKING:
     from amends.participant._dispatch.handler_contexts import HandlerContext
@@ -207,6 +207,11 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
     except BaseException as raised:  # noqa: BLE001 - everything is raised again, below
         error = refusal_in(raised)
     if step is not None and step.state.writes is not None:
+        if isinstance(error, NotDone | grpc.aio.AbortError) or _code(call.executor.context) != 0:
+            try:
+                await step.state.writes.settle(step.time_remaining(), blocking=call.method.sync)
+            except asyncio.CancelledError as cancelled:
+                error = cancelled
         error = step.state.writes.review(error)
         if error is None or isinstance(error, grpc.aio.AbortError):
             error = doubt_of_status(step, _context_status(call.executor.context).code) or error

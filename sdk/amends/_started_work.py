@@ -1,0 +1,161 @@
+"""Follows the threads, pool calls and tasks that a block of code starts.
+
+Threads inherit no context, and Python has no hook for their start. So `Thread.start` and the methods of the standard
+thread pools are wrapped, as tracing libraries do. The application's own context variables stay behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import site
+import socket
+import sys
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from contextvars import Context, ContextVar
+from functools import wraps
+from multiprocessing.pool import ThreadPool
+from threading import Thread, current_thread
+from types import FrameType, MethodType
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_OWN_PACKAGES = frozenset({"amends", "amends_coordinator"})
+_POOL_METHODS = ("apply_async", "imap", "imap_unordered", "map", "map_async", "starmap", "starmap_async")
+
+_is_starting_pool: ContextVar[bool] = ContextVar("amends_is_starting_pool", default=False)
+_application_packages: set[str] = set()
+
+
+class Follower(Protocol):
+    """Is told of work that the calling code hands to another thread."""
+
+    def __call__(self, is_running: Callable[[], bool], /) -> Callable[[], AbstractContextManager[object]]:
+        """Return a function whose context manager encloses the work, in its thread."""
+        ...
+
+
+def follow_threads(is_followed: Callable[[], object], follow: Follower) -> None:
+    """From now on, call `follow` for each thread or pool call that starts while `is_followed()`. Call this once."""
+    Thread.start = _following_start(Thread.start, is_followed, follow)  # type: ignore[method-assign,assignment]
+    for pool, names in ((ThreadPoolExecutor, ("submit",)), (ThreadPool, _POOL_METHODS)):
+        for name in names:
+            setattr(pool, name, _following_submit(getattr(pool, name), is_followed, follow))
+
+
+def note_application(frame: FrameType | None) -> None:
+    """Count the frame's package as the application's, even if it is installed like a library."""
+    if frame is not None:
+        _application_packages.add(_package(frame))
+
+
+def running_tasks() -> Iterator[tuple[asyncio.Task[Any], Context]]:
+    """Yield the other tasks of this thread's loop with their contexts, apart from those of amends."""
+    try:
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    except RuntimeError:  # no loop
+        return
+    for task in tasks:
+        frame = getattr(task.get_coro(), "cr_frame", None)
+        if frame is None or _package(frame) not in _OWN_PACKAGES:
+            yield task, _context_of(task)
+
+
+def _context_of(task: asyncio.Task[Any]) -> Context:
+    if sys.version_info >= (3, 12):
+        return task.get_context()
+    return next((each for each in gc.get_referents(task) if isinstance(each, Context)), Context())
+
+
+def _following_start(
+    start: Callable[[Thread], None], is_followed: Callable[[], object], follow: Follower
+) -> Callable[[Thread], None]:
+    @wraps(start)
+    def following(thread: Thread) -> None:
+        if is_followed() and thread.ident is None and not _is_starting_pool.get():
+            run, is_application = thread.run, _caller_test(inspect.currentframe())
+
+            def is_running() -> bool:
+                """A library's worker stays alive when it is idle."""
+                is_other = thread is not current_thread() and thread.is_alive()
+                return is_other and (is_application() or _runs_application(thread))
+
+            enclose = follow(is_running)
+
+            def enclosed(_: Thread) -> None:
+                with enclose():
+                    run()
+
+            thread.run = MethodType(enclosed, thread)  # type: ignore[method-assign]  # Sentry needs a method.
+        start(thread)
+
+    return following
+
+
+def _following_submit(
+    submit: Callable[..., Any], is_followed: Callable[[], object], follow: Follower
+) -> Callable[..., Any]:
+    @wraps(submit)
+    def following(pool: object, /, *args: Any, **kwargs: Any) -> Any:
+        if not is_followed() or _pickles_calls(pool) or not (args or "func" in kwargs):
+            return submit(pool, *args, **kwargs)
+        function = args[0] if args else kwargs.pop("func")
+        result: Any = None
+        threads: set[Thread] = set()
+
+        def is_running() -> bool:
+            if function is socket.getaddrinfo or current_thread() in threads:
+                return False
+            return not result.done() if isinstance(result, Future) else not getattr(result, "ready", lambda: True)()
+
+        def enclosed(*args: Any, **kwargs: Any) -> Any:
+            threads.add(current_thread())
+            with enclose():
+                return function(*args, **kwargs)
+
+        enclose, token = follow(is_running), _is_starting_pool.set(True)
+        try:
+            result = submit(pool, enclosed, *args[1:], **kwargs)
+        finally:
+            _is_starting_pool.reset(token)
+        return result
+
+    return following
+
+
+def _pickles_calls(pool: object) -> bool:
+    module = sys.modules.get("concurrent.futures.interpreter")
+    return module is not None and isinstance(pool, module.InterpreterPoolExecutor)
+
+
+def _caller_test(frame: FrameType | None) -> Callable[[], bool]:
+    """Return a test of whether the application called `Thread.start`, which other libraries may have wrapped too."""
+    callers: list[tuple[str, str]] = []
+    while frame is not None and (frame := frame.f_back) is not None:
+        callers.append((_package(frame), frame.f_code.co_filename))
+        if callers[-1][0] in _OWN_PACKAGES or not frame.f_code.co_name.endswith("start"):
+            break
+    return lambda: any(_is_application(*each) for each in callers)
+
+
+def _runs_application(thread: Thread) -> bool:
+    frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    while frame is not None and not _is_application(_package(frame), frame.f_code.co_filename):
+        frame = frame.f_back
+    return frame is not None
+
+
+def _is_application(package: str, path: str) -> bool:
+    if package in sys.stdlib_module_names or package in _OWN_PACKAGES:
+        return False
+    return package in _application_packages or not path.startswith(
+        (*site.getsitepackages(), site.getusersitepackages())
+    )
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
