@@ -11,10 +11,12 @@ import asyncio
 import logging
 import random
 from dataclasses import dataclass
+from threading import Lock
 from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
 
 import structlog
+from cachetools import LRUCache
 
 from amends_coordinator.calls.fixed_channels import FixedChannels
 from amends_coordinator.calls.reflection import Reflection
@@ -42,6 +44,9 @@ if TYPE_CHECKING:
     import grpc.aio
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
     from structlog.typing import FilteringBoundLogger
+
+    from amends_coordinator.core.model.plan import StoredDefinition
+    from amends_coordinator.definitions.compiled import CompiledDefinition
 
 __all__ = [
     "Answer",
@@ -136,6 +141,20 @@ class RehearsedTelemetry(LogTelemetry):
         self._hooks.failed(saga_id, error)
 
 
+class RehearsedCatalog(Catalog):
+    """Shares compiled definitions with the process's other rehearsals, because a fault matrix starts hundreds."""
+
+    _shared = LRUCache["tuple[str, StoredDefinition]", "CompiledDefinition"](maxsize=32)
+    _shared_lock = Lock()
+
+    def _compile(self, stored: StoredDefinition) -> CompiledDefinition:
+        key = self._ledger_name, stored
+        with self._shared_lock:
+            if key not in self._shared:
+                self._shared[key] = super()._compile(stored)
+            return self._shared[key]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RehearsedParticipant:
     """A participant of a rehearsal."""
@@ -167,7 +186,7 @@ class RehearsedCoordinator:
         telemetry = RehearsedTelemetry(hooks)
         engine_settings = EngineSettings(**settings)  # type: ignore[arg-type]  # counts among them are whole numbers
         limit_bytes = engine_settings.payload_limit_bytes
-        catalog = Catalog(ledger_name=ledger_name)
+        catalog = RehearsedCatalog(ledger_name=ledger_name)
         self._registry = Registry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
         self._engine = Engine(
             ledger=self._ledger,
@@ -185,6 +204,7 @@ class RehearsedCoordinator:
             catalog=catalog,
             settings=engine_settings,
             node=NodeId(node),
+            detects_pauses=False,  # Virtual time has none, and the samples would be most of a run's timers.
         )
         self.handlers = all_handlers(
             tracker=RequestTracker(),

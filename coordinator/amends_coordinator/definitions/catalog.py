@@ -50,12 +50,7 @@ class Catalog:
         with self._compiling:
             found = self.find(stored.name, stored.version)
             if found is None:
-                schema = self._schema(parse_definition(stored).descriptors)
-                found = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
-                if stored.name.startswith(CLIENT_PREFIX) and stored.name != TEMPLATE_NAME:
-                    found = ClientDefinition(
-                        stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled
-                    )
+                found = self._compile(stored)
                 with self._lock:
                     self._cache[stored.name, stored.version] = found
             return found
@@ -68,6 +63,13 @@ class Catalog:
     def plan(self, stored: StoredDefinition) -> Plan:
         """Return a definition's plan, or raise `DescriptorError`."""
         return self.compiled(stored).plan
+
+    def _compile(self, stored: StoredDefinition) -> CompiledDefinition:
+        schema = self._schema(parse_definition(stored).descriptors)
+        found = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
+        if stored.name.startswith(CLIENT_PREFIX) and stored.name != TEMPLATE_NAME:
+            return ClientDefinition(stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled)
+        return found
 
     def _schema(self, descriptors: FileDescriptorSet) -> Schema:
         digest = set_digest(descriptors)

@@ -51,6 +51,7 @@ class Engine:
         catalog: Catalog,
         settings: EngineSettings,
         node: NodeId,
+        detects_pauses: bool = True,
     ) -> None:
         self._context = DriverContext(
             ledger=ledger,
@@ -61,6 +62,7 @@ class Engine:
             settings=settings,
             node=node,
             lease=Lease(clock, ttl_s=settings.lease_ttl_s, shared=ledger.shared),
+            detects_pauses=detects_pauses,
         )
         self._catalog = catalog
         quota = max(1, int(settings.max_running_sagas * QUOTA_FRACTION))

@@ -219,3 +219,10 @@ def test_invalid_descriptors_are_reported() -> None:
     lodging.dependency.remove("missing.proto")
     with pytest.raises(InvalidDefinitionError, match="invalid file"):
         resolve(written)
+
+
+def test_caller_cannot_change_a_cached_result() -> None:
+    first = resolve(definition(), announced=[ANNOUNCED])
+    expected = first.SerializeToString(deterministic=True)
+    first.ClearField("steps")
+    assert resolve(definition(), announced=[ANNOUNCED]).SerializeToString(deterministic=True) == expected

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import hashlib
 import re
+from copy import deepcopy
 from dataclasses import replace
+from threading import Lock
 from typing import TYPE_CHECKING
 
+from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
@@ -29,11 +32,13 @@ from amends_coordinator.definitions.protobuf.descriptors import (
     is_library_file,
     is_readable,
     readable_files,
+    set_digest,
 )
 from amends_coordinator.definitions.protobuf.fields import is_repeated
 from amends_coordinator.definitions.protobuf.participant_types import (
     AnnouncedTypes,
     ParticipantTypes,
+    TypeSource,
     with_standard_types,
 )
 from amends_coordinator.definitions.protobuf.schema import Schema
@@ -73,6 +78,9 @@ __all__ = ["InvalidDefinitionError", "resolve"]
 
 DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
+CACHE_BYTES = 512 * 1024
+"""The serialized size of all cached results of `resolve`."""
+
 
 def resolve(
     definition: pb.SagaDefinition,
@@ -92,6 +100,24 @@ def resolve(
     Raises:
         InvalidDefinitionError: Lists every violation.
     """
+    # What `may_serve` allows is not part of the cache's key.
+    has_grants = any(isinstance(each, TypeSource) and each.may_serve for each in announced)
+    resolver = _resolve if has_grants else _resolve_cached
+    return deepcopy(resolver(definition, announced, steps_required=steps_required, templates_used=templates_used))
+
+
+def _cache_key(definition: pb.SagaDefinition, announced: AnnouncedTypes, **options: bool) -> str:
+    sources = [
+        (each.name, sorted(each.services), set_digest(each.files)) if isinstance(each, TypeSource) else set_digest(each)
+        for each in announced
+    ]
+    content = hashlib.sha256(definition.SerializePartialToString(deterministic=True)).hexdigest()
+    return hashlib.sha256(repr((content, sources, options)).encode()).hexdigest()
+
+
+def _resolve(
+    definition: pb.SagaDefinition, announced: AnnouncedTypes, *, steps_required: bool, templates_used: bool
+) -> pb.SagaDefinition:
     resolved = pb.SagaDefinition()
     resolved.CopyFrom(definition)
     resolved.ClearField("version")
@@ -106,7 +132,13 @@ def resolve(
     violations.raise_if_any()
     resolved.descriptors.CopyFrom(schema.used_files())
     resolved.version = version_of(resolved)
-    return resolved
+    return deepcopy(resolved)  # A message keeps the memory of its replaced fields, and a copy does not.
+
+
+# Every client process, and every case of a fault matrix, registers the same definitions again.
+_resolve_cached = cached(
+    LRUCache[str, pb.SagaDefinition](CACHE_BYTES, getsizeof=pb.SagaDefinition.ByteSize), key=_cache_key, lock=Lock()
+)(_resolve)
 
 
 def version_of(resolved: pb.SagaDefinition) -> str:

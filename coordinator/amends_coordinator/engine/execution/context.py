@@ -40,6 +40,7 @@ class DriverContext:
     settings: EngineSettings
     node: NodeId
     lease: Lease
+    detects_pauses: bool = True
 
     @cached_property
     def memory(self) -> MemoryBudget:
@@ -51,7 +52,7 @@ class DriverContext:
 
     @cached_property
     def pauses(self) -> PauseDetector:
-        return PauseDetector(self.clock)
+        return PauseDetector(self.clock, enabled=self.detects_pauses)
 
     @cached_property
     def uptime(self) -> UptimeTracker:

@@ -20,8 +20,9 @@ PAUSE_US = 600_000
 class PauseDetector:
     """Samples the clock while calls are in flight."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, *, enabled: bool = True) -> None:
         self._clock = clock
+        self._enabled = enabled
         self._sample_time = clock.now()
         self._pause_count = 0
         self._call_count = 0
@@ -30,14 +31,14 @@ class PauseDetector:
     def enter(self) -> int:
         """Register a call and return a token for `exit`."""
         self._call_count += 1
-        if not self._sampling:
+        if self._enabled and not self._sampling:
             self._tick()
         return self._sample()
 
     def exit(self, token: int) -> bool:
         """Unregister a call and return whether the process was paused during it."""
         self._call_count -= 1
-        return self._sample() != token  # after a pause the call may end before the timer fires
+        return self._enabled and self._sample() != token  # after a pause the call may end before the timer fires
 
     def _sample(self) -> int:
         previous, self._sample_time = self._sample_time, self._clock.now()

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from threading import Lock
 from typing import TYPE_CHECKING
 
+from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends.v1 import annotations_pb2
-from amends_coordinator.definitions.protobuf.descriptors import is_infrastructure_service, services_of
+from amends_coordinator.definitions.protobuf.descriptors import is_infrastructure_service, services_of, set_digest
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.errors import UnclearServicesError, UndescribedServicesError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Sequence
 
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
@@ -74,7 +76,13 @@ def barrier_methods(files: FileDescriptorSet) -> frozenset[str]:
     )
 
 
-def load_services(files: FileDescriptorSet, services: Iterable[str]) -> None:
+def _cache_key(files: FileDescriptorSet, services: Sequence[str]) -> tuple[str, ...]:
+    return set_digest(files), *services
+
+
+# Every case of a fault matrix announces the same participants again.
+@cached(LRUCache[object, None](maxsize=256), key=_cache_key, lock=Lock())
+def load_services(files: FileDescriptorSet, services: Sequence[str]) -> None:
     """Load the services now, so that incomplete or invalid descriptors fail before the first call.
 
     Raises:

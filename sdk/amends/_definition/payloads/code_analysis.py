@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from itertools import pairwise
 from types import BuiltinMethodType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, cast
@@ -488,11 +488,10 @@ def _loaded(function: FunctionType, steps: list[dis.Instruction]) -> Iterator[ob
     yield from function.__defaults__ or ()
 
 
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _instructions(constant)
+@lru_cache(maxsize=256)
+def _instructions(code: CodeType) -> tuple[dis.Instruction, ...]:
+    nested = (step for each in code.co_consts if isinstance(each, CodeType) for step in _instructions(each))
+    return (*dis.get_instructions(code), *nested)
 
 
 def _is_attribute(step: dis.Instruction) -> bool:
