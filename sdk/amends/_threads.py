@@ -47,6 +47,10 @@ class ThreadPool(ThreadPoolExecutor):
         super().shutdown(wait, cancel_futures=cancel_futures)
 
 
+class SharedPool(ThreadPool):
+    """The pool of `to_thread`. Its jobs must not wait for the event loop, because `amends.testing` runs them on it."""
+
+
 async def to_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, but outside the loop's default executor.
 
@@ -57,6 +61,6 @@ async def to_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
 
 
 @cache
-def _pool(_pid: int) -> ThreadPool:
+def _pool(_pid: int) -> SharedPool:
     """A forked child needs a pool of its own, because it inherits no threads."""
-    return ThreadPool(max_workers=32, thread_name_prefix="amends")
+    return SharedPool(max_workers=32, thread_name_prefix="amends")

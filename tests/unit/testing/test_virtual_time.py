@@ -14,6 +14,7 @@ import aiosqlite
 import pytest
 
 from amends.testing import StuckError, VirtualLoop, WrongLoopError, held, run
+from amends.testing._runtime import external_work
 
 
 def now_s() -> float:
@@ -222,3 +223,58 @@ def test_stuck_error_reports_the_configured_patience(monkeypatch):
 
     with pytest.raises(StuckError, match=r"0\.05 real seconds"):
         run(main, patience_s=0.05)
+
+
+@pytest.mark.skipif(not external_work.HAS_PROC, reason="needs /proc")
+def test_clock_pauses_for_a_job_that_leaves_a_generator_while_it_is_observed(monkeypatch):
+    """A generator's frame loses its callers when it yields, so it no longer shows that the thread is in a pool."""
+    entered, looks, ended_s = [], [], []
+
+    def until_the_next_look():
+        entered.append(True)
+        while len(looks) < len(entered):
+            time.sleep(0.000_1)
+        yield
+
+    def job():
+        for _ in range(8):
+            list(until_the_next_look())
+
+    def state(thread, frame, real_state=external_work._state):
+        if thread is not worker or len(looks) == 8:
+            return real_state(thread, frame)
+        looks.append(True)
+        while len(entered) == len(looks) < 8:
+            time.sleep(0.000_1)
+        return None  # runnable
+
+    async def main():
+        done = asyncio.wrap_future(pool.submit(job))
+        done.add_done_callback(lambda _: ended_s.append(now_s()))
+        while not entered:
+            time.sleep(0.000_1)  # noqa: ASYNC251 - the loop must first look when the job is in its generator
+        await asyncio.sleep(1)
+        await done
+
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(threading.current_thread).result()  # older than the run
+        monkeypatch.setattr(external_work, "_state", state)
+        run(main)
+    assert ended_s == [0]
+
+
+def test_join_counts_as_a_wait_on_every_python_version():
+    """A thread that only waits does not make the clock follow real time."""
+    go = threading.Event()
+    blocked = threading.Thread(target=go.wait)
+
+    async def main() -> None:
+        blocked.start()
+        joining = asyncio.create_task(asyncio.to_thread(blocked.join))
+        try:
+            await asyncio.sleep(60)
+        finally:
+            go.set()
+        await joining
+
+    run(main, patience_s=5)

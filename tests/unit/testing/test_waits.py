@@ -2,8 +2,11 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
@@ -193,3 +196,66 @@ def test_matrix_passes_a_handler_that_sleeps_longer_than_its_delays():
 
     matrix = matrix_of(lambda: nullcontext(wait), timeout=timedelta(seconds=60))
     assert not failures(matrix, ["action/reply-late", "action/timeout-during", "action/duplicate-at-once"])
+
+
+@pytest.mark.slow
+def test_lock_that_blocks_the_event_loop_fails_a_case_without_a_race(monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.blocked_loop.LOCK_WAIT_S", 0.2)
+    lock = threading.Lock()
+
+    async def take_the_lock():
+        with lock:
+            pass
+
+    with lock:
+        result = matrix_of(lambda: nullcontext(take_the_lock)).run("sale/no-fault")
+    (finding,) = result.findings
+    assert "a blocking call has stopped the event loop" in finding
+    assert finding.endswith(" in take_the_lock")
+    assert "#2" not in result.timeline
+
+
+@pytest.mark.slow
+def test_event_loop_may_block_while_a_thread_works(monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.blocked_loop.LOCK_WAIT_S", 0.1)
+
+    async def wait_for_a_thread():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(time.sleep, 0.6).result()
+
+    assert sell(lambda: nullcontext(wait_for_a_thread)) == 0
+
+
+@pytest.mark.slow
+def test_loop_that_never_awaits_is_reported(monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.virtual_time.PATIENCE_S", 0.2)
+
+    async def main():
+        other = asyncio.create_task(asyncio.sleep(0))
+        while not other.done():
+            time.sleep(0.01)  # noqa: ASYNC251 - the planted fault
+
+    with pytest.raises(StuckError, match=r"(?s)stopped the event loop for 0\.2 real seconds.* in main"):
+        run(main, patience_s=0.2)
+
+
+DEADLOCKS = """
+import asyncio, contextlib, threading
+from amends.testing import StuckError
+from tests.unit.testing.test_waits import sell
+
+async def in_the_default_executor():
+    await asyncio.to_thread(threading.Event().wait)
+
+for wait in (lambda: threading.Event().wait(), in_the_default_executor):
+    try:
+        sell(lambda: contextlib.nullcontext(wait))
+    except StuckError:
+        print("reported")
+"""
+
+
+@pytest.mark.slow
+def test_process_ends_although_handlers_are_deadlocked():
+    ended = subprocess.run([sys.executable, "-c", DEADLOCKS], capture_output=True, text=True, timeout=120, check=True)
+    assert ended.stdout.split() == ["reported", "reported"]

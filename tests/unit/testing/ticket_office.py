@@ -221,6 +221,9 @@ class OneConnectionOffice(SqliteOffice):
         super().__init__(path, begin)
         self.db = self.connect()
 
+    async def __aexit__(self, *_):
+        self.db.close()
+
     def handler(self, lock):
         def handle(order):
             with self.db:
@@ -235,6 +238,7 @@ def on_sqlite(begin, office=SqliteOffice):
     @asynccontextmanager
     async def world():
         with TemporaryDirectory() as folder:
-            yield office(f"{folder}/office.db", begin)
+            async with office(f"{folder}/office.db", begin) as opened:
+                yield opened
 
     return world

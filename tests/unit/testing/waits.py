@@ -275,6 +275,17 @@ async def sync_waits_for_the_loop():
     yield work
 
 
+@dependency(REAL, 1)
+async def sync_joins_a_thread_that_waits_for_the_loop():
+    def work():
+        thread = threading.Thread(target=asyncio.run_coroutine_threadsafe(asyncio.sleep(1), loop).result)
+        thread.start()
+        thread.join()
+
+    loop = asyncio.get_running_loop()
+    yield work
+
+
 @body(REAL, 1)
 async def asgiref_round_trip():
     def work():

@@ -7,7 +7,7 @@ import contextvars
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Hashable
-from concurrent.futures import Future
+from concurrent.futures import Executor, Future
 from typing import Any, TypeVar
 
 from amends._threads import ThreadPool
@@ -190,8 +190,8 @@ class HandlerThreads:
     A thread cannot be cancelled. A cancelled call stays in flight and holds its key until the handler returns.
     """
 
-    def __init__(self, count: int) -> None:
-        self._pool = ThreadPool(count, thread_name_prefix="amends-handler")
+    def __init__(self, count: int, *, pool_class: Callable[..., Executor] = ThreadPool) -> None:
+        self._pool = pool_class(count, thread_name_prefix="amends-handler")
 
     async def run(self, work: Coroutine[Any, Any, T], *, abandoned: Callable[[], None]) -> T:
         """Run a coroutine in a thread with a copy of the current context variables.

@@ -6,6 +6,7 @@ raises in the blocking call. Python runs signal handlers only in the main thread
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import sys
 import threading
@@ -13,65 +14,101 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from amends.testing._runtime.external_work import waits_for_lock
-from amends.testing._runtime.stacks import format_frame, thread_frames
-from amends.testing._runtime.virtual_time import PATIENCE_S, StuckError
+from amends.testing._runtime.external_work import is_in_pool, waits_for_lock
+from amends.testing._runtime.stacks import WATCHDOG, callers, format_frame, module_of, thread_frames
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Callable, Generator
     from types import FrameType
 
 LOCK_WAIT_S = 5.0
-"""Real seconds for which the event loop may wait for a thread lock. Any other call gets `PATIENCE_S`."""
+"""Real seconds for which the event loop may wait for a thread lock while no other thread works."""
+
+LOOK_AGAIN_S = 0.1
+
+DEBUGGERS = ("bdb", "_pydevd", "pydevd")
 
 
 class LoopWatch:
-    """Watches the thread that creates it."""
+    """Watches the event loop of the thread that creates it.
 
-    def __init__(self) -> None:
+    Args:
+        iterations: Returns a number that changes with each iteration of the loop.
+        patience_s: Real seconds that one iteration may take.
+        error: Creates the error to raise from a report.
+    """
+
+    def __init__(self, iterations: Callable[[], int], *, patience_s: float, error: Callable[[str], Exception]) -> None:
+        self._iterations, self._patience_s, self._error = iterations, patience_s, error
         self._thread, self._thread_id = threading.current_thread(), threading.get_ident()
+        self._older = frozenset(threading.enumerate())
+        self._iteration = -1
         self._position: tuple[FrameType, int] | None = None
-        self._since_s = 0.0
+        self._iteration_since_s = self._position_since_s = 0.0
         self._report = ""
         self._can_interrupt = False
+        self._closed = threading.Event()
 
     @contextmanager
-    def interrupting(self) -> Generator[None]:
-        """Let `look` interrupt the block.
-
-        Raises:
-            StuckError: On exit, if the loop was blocked. The handler may have caught the first error.
-        """
+    def watching(self) -> Generator[None]:
+        """Watch the block. If the loop was blocked, raise on exit too, because a handler may have caught the error."""
         has_signals = hasattr(signal, "SIGURG") and self._thread is threading.main_thread()
         previous = signal.getsignal(signal.SIGURG) if has_signals else None
         self._can_interrupt = previous is not None
         if previous is not None:
             signal.signal(signal.SIGURG, self._interrupt)  # ignored by default, so a late one does no harm
+        watchdog = threading.Thread(target=self._watch, name=WATCHDOG, daemon=True)
+        watchdog.start()
         try:
             yield
+        except (Exception, asyncio.CancelledError):
+            if not self._report:
+                raise
         finally:
+            self._closed.set()
+            watchdog.join()
             if previous is not None:
                 signal.signal(signal.SIGURG, previous)
         if self._report:
-            raise StuckError(self._report)
+            raise self._error(self._report)
 
-    def look(self) -> None:
-        """Interrupt the loop if it has been in one call for too long. Call it regularly from another thread."""
-        frame, now_s = thread_frames().get(self._thread), time.monotonic()
-        position = None if frame is None else (frame, frame.f_lasti)
-        if frame is None or position != self._position:
-            self._position, self._since_s = position, now_s
-        elif now_s - self._since_s > (LOCK_WAIT_S if waits_for_lock(frame) else PATIENCE_S):
-            self._since_s = now_s
-            self._report = (
+    def _watch(self) -> None:
+        while not self._closed.wait(LOOK_AGAIN_S):
+            if self._iteration != (iteration := self._iterations()):
+                self._iteration, self._iteration_since_s, self._position = iteration, time.monotonic(), None
+            elif report := self._blockage():
+                is_first, self._report = not self._report, self._report or report
+                self._iteration_since_s = self._position_since_s = time.monotonic()
+                if self._can_interrupt:
+                    signal.pthread_kill(self._thread_id, signal.SIGURG)
+                elif is_first:
+                    sys.stderr.write(f"{report}\n")
+
+    def _blockage(self) -> str:
+        """Describe the call that blocks the loop, once it has lasted too long."""
+        others, now_s = thread_frames(), time.monotonic()
+        frame = others.pop(self._thread, None)
+        if frame is None or any(module_of(each).startswith(DEBUGGERS) for each in callers(frame)):
+            self._iteration_since_s = now_s
+            return ""
+        working = (thread for thread, each in others.items() if not waits_for_lock(each))
+        may_be_released = any(thread not in self._older or is_in_pool(others[thread]) for thread in working)
+        if self._position != (frame, frame.f_lasti) or may_be_released or not waits_for_lock(frame):
+            self._position, self._position_since_s = (frame, frame.f_lasti), now_s
+        # After the first report, the run has failed and only needs to end.
+        is_deadlock = now_s - self._position_since_s > (LOOK_AGAIN_S if self._report else LOCK_WAIT_S)
+        if not is_deadlock and now_s - self._iteration_since_s <= self._patience_s:
+            return ""
+        if waits_for_lock(frame):
+            return (
                 "deadlock: a blocking call has stopped the event loop. If another handler holds this lock across an "
                 f"`await`, use an async lock.\n  {format_frame(frame)}"
             )
-            if self._can_interrupt:
-                signal.pthread_kill(self._thread_id, signal.SIGURG)
-            else:
-                sys.stderr.write(f"{self._report}\n")
+        return (
+            f"a blocking call has stopped the event loop for {self._patience_s:g} real seconds. If it waits for "
+            f"another task, await it or run it in a thread.\n  {format_frame(frame)}"
+        )
 
-    def _interrupt(self, _: int, frame: FrameType | None) -> None:
-        if self._report and frame is not None and (frame, frame.f_lasti) == self._position:
-            raise StuckError(self._report)
+    def _interrupt(self, *_: object) -> None:
+        if self._report and self._iteration == self._iterations() and not self._closed.is_set():
+            raise self._error(self._report)

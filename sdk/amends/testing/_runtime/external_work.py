@@ -22,11 +22,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from amends.testing._runtime.stacks import callers, module_of, task_frames, thread_frames
+from amends.testing._runtime.stacks import POOL_MODULES, callers, module_of, task_frames, thread_frames
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable
@@ -86,7 +87,7 @@ class Threads:
             activity: The result.
             is_awaited: Tells whether the user's code is waiting. Otherwise, threads without a job become services.
         """
-        frames = _observed_frames()
+        frames = thread_frames()
         if not frames:
             return
         if not HAS_PROC:
@@ -97,7 +98,7 @@ class Threads:
                 return
         else:
             # Threads wake each other. Two equal passes prove that all were blocked at the same moment.
-            before, frames = states, _observed_frames()
+            before, frames = states, thread_frames()
             states = {thread: _state(thread, frame) for thread, frame in frames.items()}
             activity.running.update(each for each, state in states.items() if not state or state != before.get(each))
             self._settled = {} if activity.running else dict(states)
@@ -110,15 +111,15 @@ class Threads:
     ) -> None:
         wait = _wait_at(frame.f_code, frame.f_lasti)
         is_running = thread in activity.running
-        wants_job = wait is _Wait.QUEUE or (frame.f_back is not None and module_of(frame.f_back) == "queue")
+        wants_job = wait is _Wait.QUEUE or any(module_of(each) == "queue" for each in callers(frame)[1:2])
         if wants_job and not is_running:
             self._workers.add(thread)
-        if wait is _Wait.TIMED and wants_job and not _is_in_pool(frame):
+        if wait is _Wait.TIMED and wants_job and not is_in_pool(frame):
             activity.listeners.add(thread)
         elif wait in (_Wait.QUEUE, _Wait.LOCK) and not is_running:
             if not HAS_PROC:
                 activity.listeners.add(thread)
-        elif thread in self._workers or (thread not in self._services and is_awaited()) or _is_in_pool(frame):
+        elif thread in self._workers or (thread not in self._services and is_awaited()) or is_in_pool(frame):
             activity.pending.add(thread)
             if wait is _Wait.TIMED:
                 activity.waiting.add(thread)
@@ -126,13 +127,8 @@ class Threads:
             activity.listeners.add(thread)
             if not is_running:
                 self._services.add(thread)
-            elif thread in self._services and not is_awaited():
+            elif thread in self._services and not is_awaited() and not _has_lost_callers(frame):
                 activity.running.remove(thread)
-
-
-def _observed_frames() -> dict[threading.Thread, FrameType]:
-    """The scheduler's watchdog is left out. It acts only while other work is pending."""
-    return {thread: frame for thread, frame in thread_frames().items() if thread.name != "amends-scheduler"}
 
 
 def _state(thread: threading.Thread, frame: FrameType) -> object:
@@ -153,12 +149,18 @@ def _state(thread: threading.Thread, frame: FrameType) -> object:
 
 
 def waits_for_lock(frame: FrameType) -> bool:
-    """Whether a blocked frame waits for a lock, with no timeout."""
-    return _wait_at(frame.f_code, frame.f_lasti) is _Wait.LOCK
+    """Whether a blocked frame waits for a lock or queue, with no timeout."""
+    return _wait_at(frame.f_code, frame.f_lasti) in (_Wait.LOCK, _Wait.QUEUE)
 
 
-def _is_in_pool(frame: FrameType) -> bool:
-    return any(module_of(each) == "concurrent.futures.thread" for each in callers(frame))
+def is_in_pool(frame: FrameType) -> bool:
+    """Whether a frame runs in a thread pool."""
+    return any(module_of(each) in POOL_MODULES for each in callers(frame))
+
+
+def _has_lost_callers(frame: FrameType) -> bool:
+    """A running thread moves on while it is observed, and a generator or coroutine that yields forgets its callers."""
+    return bool(callers(frame)[-1].f_code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR))
 
 
 _CALL_PARTS = frozenset({"CALL", "CALL_KW", "PRECALL", "KW_NAMES", "NOT_TAKEN"})
@@ -172,6 +174,8 @@ def _wait_at(code: CodeType, offset: int) -> _Wait:
     Locks and `SimpleQueue` are written in C and have no frame, so only the call shows what the thread waits for.
     Conditions, events, semaphores, queues and futures all end in `lock.acquire()`.
     """
+    if code is threading.Thread.join.__code__:  # Before Python 3.13, it calls `lock.acquire(block, timeout)`.
+        return _Wait.TIMED
     done = [each for each in dis.get_instructions(code) if each.offset <= offset]
     if done and done[-1].opname == "BEFORE_WITH":
         return _Wait.LOCK

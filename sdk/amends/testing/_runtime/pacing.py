@@ -189,7 +189,7 @@ class Pacer:
                 call.span = Span(now_s, now_s + LONGEST_PACED_S)
 
     def add_job(self, job: asyncio.Future[Any]) -> None:
-        """Record a job that is pending until it is done, whatever the threads show."""
+        """Record a job that runs in no thread of this process."""
         self._jobs.add(job)
         job.add_done_callback(self._jobs.discard)
 

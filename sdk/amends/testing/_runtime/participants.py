@@ -9,6 +9,7 @@ from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThrea
 from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.services import descriptors_of, read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
+from amends.testing._runtime.daemon_pool import DaemonPool
 from amends.testing._runtime.in_process import InProcessServer
 from amends.testing._runtime.scheduler import is_on_second_replica
 from amends_coordinator.rehearsal import RehearsedParticipant
@@ -50,7 +51,7 @@ class Participant:
     ) -> None:
         self.name = name
         self._services = _services_of(servicers)
-        self._threads = HandlerThreads(THREADS)
+        self._threads = HandlerThreads(THREADS, pool_class=DaemonPool)
         self._process = self._begin_process(self._services)
         self._second = None if second_replica is None else self._begin_process(_services_of(second_replica))
         chain = (ErrorMaskingInterceptor(name), *interceptors) if interceptors else ()

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, TypeVar
 from amends._failure_points import is_interleaved
 from amends.participant.context import current_step
 from amends.participant.errors import NotInStep
-from amends.testing._runtime.blocked_loop import LoopWatch
 from amends.testing._runtime.schedules import Point
+from amends.testing._runtime.stacks import WATCHDOG
 from amends.testing._runtime.transactions import Transactions
 
 if TYPE_CHECKING:
@@ -139,12 +139,10 @@ class Scheduler:
         """
         self._loop, self._note = asyncio.get_running_loop(), note
         watcher = asyncio.create_task(self._watch_loop(turn), name="scheduler")
-        watch = LoopWatch()
-        thread = threading.Thread(target=self._watch_real_time, args=(watch,), name="amends-scheduler", daemon=True)
+        thread = threading.Thread(target=self._watch_real_time, name=WATCHDOG, daemon=True)
         thread.start()
         try:
-            with watch.interrupting():
-                yield
+            yield
         finally:
             with self._lock:
                 for lane in self.lanes:
@@ -291,10 +289,9 @@ class Scheduler:
                 if self._running is lane:
                     self._stall(lane)
 
-    def _watch_real_time(self, watch: LoopWatch) -> None:
+    def _watch_real_time(self) -> None:
         progress, cpu_s, rounds = self._progress, time.process_time(), 0
         while not self._closed.wait(BLOCKED_S / 4):
-            watch.look()
             with self._lock:
                 lane, rounds = self._running, rounds + 1
                 if progress != self._progress or lane is None or self.transactions.blocks_loop(lane.number):

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import threading
 import traceback
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Generator, Iterator, Sequence
     from types import FrameType
 
 FRAMES_SHOWN = 4
+
+POOL_MODULES = ("concurrent.futures.thread", "amends.testing._runtime.daemon_pool")
+
+WATCHDOG = "amends-watchdog"
+"""The name of the threads that only watch a run."""
 
 
 def task_frames(task: asyncio.Task[Any]) -> list[FrameType]:
@@ -28,17 +35,40 @@ def task_frames(task: asyncio.Task[Any]) -> list[FrameType]:
 
 
 def thread_frames() -> dict[threading.Thread, FrameType]:
-    """Return the innermost frame of every other thread."""
-    frames = sys._current_frames()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - documented
-    frames.pop(threading.get_ident(), None)
-    return {each: frames[each.ident] for each in threading.enumerate() if each.ident in frames} if frames else {}
+    """Return the innermost frame of every other thread, except watchdogs."""
+    others = [each for each in threading.enumerate() if each.name != WATCHDOG and each.ident != threading.get_ident()]
+    if not others:
+        return {}
+    with _without_gc():
+        frames = sys._current_frames()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - documented
+    frames.pop(threading.get_ident(), None)  # this frame would refer to itself
+    return {each: frames[each.ident] for each in others if each.ident in frames}
 
 
-def callers(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and its callers, innermost first."""
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+def callers(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame and its callers, innermost first."""
+    frames: list[FrameType] = []
+    with _without_gc():
+        while frame is not None:
+            frames.append(frame)
+            frame = frame.f_back
+    return frames
+
+
+@contextmanager
+def _without_gc() -> Generator[None]:
+    """Keep a running thread's stack safe to read.
+
+    On Python 3.11, creating a frame object can start a collection. A finalizer may then release the GIL, and the other
+    thread frees the frame that is being read.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def module_of(frame: FrameType) -> str:
@@ -60,13 +90,13 @@ def format_waits(loop: asyncio.AbstractEventLoop) -> str:
 def format_threads() -> Iterator[str]:
     """Describe where each other thread waits, except idle pool threads."""
     for thread, frame in thread_frames().items():
-        if module_of(frame) != "concurrent.futures.thread" or frame.f_code.co_name != "_worker":
+        if module_of(frame) not in POOL_MODULES or frame.f_code.co_name != "_worker":
             yield f"  thread {thread.name}: {format_frame(frame)}"
 
 
 def format_frame(frame: FrameType) -> str:
     """Describe a frame and its callers, innermost frame last."""
-    return _places(list(callers(frame))[::-1])
+    return _places(callers(frame)[::-1])
 
 
 def _places(frames: Sequence[FrameType]) -> str:

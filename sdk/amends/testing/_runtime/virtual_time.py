@@ -23,8 +23,10 @@ from contextvars import ContextVar
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
-from amends._threads import ThreadPool
+from amends._threads import SharedPool
 from amends.errors import AmendsError
+from amends.testing._runtime.blocked_loop import LoopWatch
+from amends.testing._runtime.daemon_pool import DaemonPool
 from amends.testing._runtime.pacing import Call, Pacer, Span, current_call
 from amends.testing._runtime.stacks import format_task, format_threads, format_waits, module_of
 
@@ -58,6 +60,9 @@ MICROS = 1_000_000
 
 CLEAN_UP_S = 1.0
 """Real seconds allowed for cleanup after a stuck run."""
+
+DEFAULT_THREADS = 32
+"""The size of the default executor, which is also asyncio's largest."""
 
 _held: ContextVar[bool] = ContextVar("amends_held", default=False)
 
@@ -102,13 +107,17 @@ def run(
         )
     state = random.getstate()
     random.seed(seed)
-    runner = asyncio.Runner(loop_factory=lambda: VirtualLoop(seed=seed, patience_s=patience_s, longest=longest))
-    try:
-        return runner.run(_as_main(main))
-    finally:
-        with suppress(StuckError):  # already reported
-            runner.close()
-        random.setstate(state)
+    loop = VirtualLoop(seed=seed, patience_s=patience_s, longest=longest)
+    runner = asyncio.Runner(loop_factory=lambda: loop)
+    with LoopWatch(
+        lambda: loop.iterations, patience_s=max(patience_s, PATIENCE_S), error=loop.stop_as_stuck
+    ).watching():
+        try:
+            return runner.run(_as_main(main))
+        finally:
+            with suppress(StuckError):  # already reported
+                runner.close()
+            random.setstate(state)
 
 
 async def _as_main(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -116,6 +125,10 @@ async def _as_main(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     if isinstance(loop, VirtualLoop):
         loop.pacer.main.task = asyncio.current_task()
     return await main()
+
+
+async def _result_of(function: Callable[[Unpack[Args]], T], *args: *Args) -> T:
+    return function(*args)
 
 
 @contextmanager
@@ -140,10 +153,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     Attributes:
         seed: The run's seed.
         pacer: Decides when the clock may move. Internal.
+        iterations: How often the loop has polled for events. Internal.
     """
 
     def __init__(self, *, seed: int = 0, patience_s: float = PATIENCE_S, longest: timedelta = LONGEST) -> None:
-        self.seed = seed
+        self.seed, self.iterations = seed, 0
         self._patience_s = patience_s
         self._longest_us = longest // timedelta(microseconds=1)
         self._now_us = 0
@@ -154,6 +168,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().__init__(selector)
         self.pacer = Pacer(self, selector)
         self._clock_resolution = 1 / MICROS
+        self._has_default_executor = False
 
     def time(self) -> float:
         """Return the virtual seconds since the run began."""
@@ -185,16 +200,23 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(
         self, executor: Executor | None, func: Callable[[Unpack[Args]], T], *args: *Args
     ) -> asyncio.Future[T]:
-        """Run a job, and record it if the threads cannot be trusted to show that it is pending.
+        """Run a job. One in a process pool is recorded, because no thread shows that it is pending.
 
-        No thread shows a job in a process pool. A worker that has been handed a job but still waits for the GIL looks
-        idle, so the coordinator's jobs, which never wait for virtual time, are recorded too.
+        The coordinator's jobs run on the loop. They wait for nothing, and their threads would have to be observed.
         """
+        if isinstance(executor, SharedPool):
+            return self.create_task(_result_of(func, *args), name="coordinator job")
+        if executor is None and not self._has_default_executor:
+            self.set_default_executor(DaemonPool(DEFAULT_THREADS, "asyncio"))
         job = super().run_in_executor(executor, func, *args)
-        is_own = isinstance(executor, ThreadPool) and current_call.get() not in self.pacer.calls
-        if is_own or (executor is not None and not isinstance(executor, ThreadPoolExecutor)):
+        if executor is not None and not isinstance(executor, ThreadPoolExecutor):
             self.pacer.add_job(job)
         return job
+
+    def set_default_executor(self, executor: Any) -> None:  # Any: the stubs differ between versions
+        """Replace the `DaemonPool` that the loop would create on first use."""
+        super().set_default_executor(executor)
+        self._has_default_executor = True
 
     def add_reader(self, fd: FileDescriptorLike, callback: Callable[[Unpack[Args]], Any], *args: *Args) -> None:
         """Watch a descriptor, and record whether it is gRPC's."""
@@ -287,6 +309,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                         + "\n".join((place, *format_threads()))
                     )
 
+    def stop_as_stuck(self, report: str) -> StuckError:
+        """Return the error for a call that blocks the loop. Also cancel the run, because a handler may catch it."""
+        if (main := self.pacer.main.task) is not None and not (main.done() or main.cancelling()):
+            self.call_soon_threadsafe(main.cancel)
+        return StuckError(report)
+
     def real_s_left(self) -> float:
         """Return the real seconds for which the clock may remain paused.
 
@@ -327,20 +355,25 @@ class _Selector(selectors.DefaultSelector):
     def __init__(self, loop: VirtualLoop) -> None:
         super().__init__()
         self._loop = loop
+        self._observed_at_s = 0.0
 
     def select(self, timeout: float | None = None) -> Events:
         """See `selectors.BaseSelector`; a timeout in virtual seconds."""
         loop = self._loop
+        loop.iterations += 1
         if timeout is not None and timeout <= 0:
             loop.real_s_left()
             return self._poll(0) if loop.pacer.descriptors.any_watched else []
-        if loop.is_waiting_outside and (events := self._poll(0)):
+        wait_s, longest_s = LOOK_AGAIN_S
+        # Most queries end sooner, and waiting for one is much cheaper than looking at every thread.
+        is_recent = time.monotonic() - self._observed_at_s < longest_s
+        if events := self._poll(wait_s if is_recent and loop.is_waiting_outside else 0):
             return events
         is_pending = loop.observe()
         if loop.pacer.activity.running:
             time.sleep(0)  # most often, a thread has delivered its result and is about to block
             is_pending = loop.observe()
-        wait_s, longest_s = LOOK_AGAIN_S
+        self._observed_at_s = time.monotonic()
         # Poll after each look, because a thread may have finished just before it.
         while not (events := self._poll(0)) and not loop.advance(timeout, is_pending=is_pending):
             began_s = time.monotonic()
@@ -354,6 +387,7 @@ class _Selector(selectors.DefaultSelector):
         return events
 
     def _poll(self, real_s: float) -> Events:
+        self._loop.iterations += 1
         events = super().select(real_s)
         if events:
             self._loop.pacer.woken(events)
