@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import logging
 import multiprocessing
 import sys
@@ -18,6 +17,7 @@ from functools import partial
 from operator import itemgetter
 
 from amends.testing import FaultCase, FaultMatrix, Result
+from amends.testing.runner import prepare_process
 from tests.planted.catalogue import BUGS, SUBJECTS
 from tests.planted.world import WrongData
 
@@ -117,8 +117,7 @@ def _verdicts(names: Sequence[str], seed: int, workers: int) -> Iterator[Verdict
 
 def _prepare_process() -> None:
     logging.disable()
-    gc.freeze()  # Full collections would otherwise scan every imported module, many times.
-    gc.set_threshold(20_000)
+    prepare_process()
 
 
 def _print(text: str) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from amends.testing.runner import main
+from amends.testing.runner import main, prepare_process
 
 if __name__ == "__main__":
+    prepare_process()
     sys.exit(main())

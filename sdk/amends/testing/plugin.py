@@ -64,8 +64,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         raise pytest.UsageError(f"{metafunc.function.__name__}: every must be a positive integer, got {given!r}")
     every = 1 if options.fault_all else given
     # No fixture is active yet. A world that relies on one, say to select a test database, must not be created now.
-    found = matrix.cases(discover=HARMLESS_FIXTURES.issuperset(metafunc.fixturenames))
-    cases = [MatrixCase(matrix, case, seed=options.fault_seed, unmet=pytest.skip) for case in found[::every]]
+    has_fixtures = not HARMLESS_FIXTURES.issuperset(metafunc.fixturenames)
+    found = matrix.cases(discover=not has_fixtures)
+    cases = [
+        MatrixCase(matrix, case, seed=options.fault_seed, unmet=pytest.skip, verify_reset=has_fixtures)
+        for case in found[::every]
+    ]
     metafunc.parametrize(FIXTURE, cases, ids=[each.case.name for each in cases])
 
 
@@ -80,7 +84,9 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
         forgotten = pytest.fail.Exception(f"the case was not run: call {FIXTURE}.run()", pytrace=False)
         outcome.force_exception(forgotten)
     if case is not None and case.result is not None and case.result.consistent:
-        if not case.result.met:
+        if case.result.skip_reason:
+            pyfuncitem.user_properties.append((NOT_RUN, f"{pyfuncitem.originalname}: {case.result.skip_reason}"))
+        elif not case.result.met:
             pyfuncitem.user_properties.append((UNMET, case.case.name))
         if case.case.name == case.matrix.cases(discover=False)[0].name and (missing := case.matrix.not_run()):
             text = f"no case of {pyfuncitem.originalname} runs: {', '.join(missing)}"

@@ -8,6 +8,7 @@ Prints progress, each failed case and a summary. Exits with 0 if all cases pass,
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import multiprocessing
 import os
@@ -75,6 +76,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     unmet = [job.case for job, result in zip(jobs, results, strict=True) if result.consistent and not result.met]
     if unmet:
         _print(f"{len(unmet)} skipped because the fault was never triggered: {', '.join(unmet)}")
+    for reason in sorted({result.text for result in results if result.consistent and result.text}):
+        _print(reason)
     for import_path in () if options.case else options.matrix:
         if missing := load(import_path).not_run():
             _print(f"no case of {import_path} runs: {', '.join(missing)}")
@@ -82,6 +85,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={judged} consistent={good}")
     return 0 if judged == good else 1
+
+
+def prepare_process() -> None:
+    """Collect garbage less often. Each case leaves a coordinator behind, and a full collection scans the imports."""
+    gc.freeze()
+    gc.set_threshold(20_000)
 
 
 def load(import_path: str) -> AnyMatrix:
@@ -104,7 +113,7 @@ def run_job(job: Job) -> JobResult:
         result = load(job.import_path).run(job.case, seed=job.seed)
     except Exception:  # noqa: BLE001 - report it and run the other cases
         return JobResult(consistent=False, met=True, text=f"{job.case} could not be run\n{traceback.format_exc()}")
-    text = "" if result.consistent else result.report(replay=job.command)
+    text = result.skip_reason if result.consistent else result.report(replay=job.command)
     return JobResult(consistent=result.consistent, met=result.met, text=text)
 
 
@@ -117,7 +126,7 @@ def _run_jobs(jobs: Sequence[Job], workers: int) -> Iterator[JobResult]:
         yield from map(run_job, jobs)
         return
     # Fresh processes, because gRPC does not survive a fork.
-    with ProcessPoolExecutor(workers, mp_context=multiprocessing.get_context("spawn")) as pool:
+    with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), prepare_process) as pool:
         yield from pool.map(run_job, jobs, chunksize=4)
 
 

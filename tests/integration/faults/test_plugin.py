@@ -165,3 +165,64 @@ def test_world_is_not_created_before_its_fixtures(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "--collect-only", "-s", tests=NEEDS_A_FIXTURE)
     assert "transfer/discovered-cases" in output
     assert "the world was created" not in output
+
+
+RESET_BY_A_FIXTURE = """
+from contextlib import nullcontext
+import pytest
+from amends import Committed
+from amends.testing import FaultMatrix
+from tests.unit.testing.test_waits import Order, office_of
+
+holds = {}
+office, sale = office_of(int, holds)
+
+
+@pytest.fixture(autouse=True)
+def empty_tables():
+    holds.clear()
+
+
+class Theatre:
+    def participants(self):
+        return {"office": [office]}
+
+    async def check(self, end):
+        await self.check_all([end])
+
+    async def check_all(self, ends):
+        assert sum(holds.values()) == sum(isinstance(end, Committed) for end in ends)
+
+
+def theatre():
+    return nullcontext(Theatre())
+
+
+def emptied_theatre():
+    holds.clear()
+    return theatre()
+
+
+@pytest.mark.fault_matrix(FaultMatrix(sale, input=Order(), world=theatre))
+def test_one(fault_case):
+    fault_case.run()
+
+
+@pytest.mark.fault_matrix(FaultMatrix.concurrent(sale, inputs=[Order(), Order()], world=theatre), every=100)
+def test_two(fault_case):
+    fault_case.run()
+
+
+@pytest.mark.fault_matrix(FaultMatrix.concurrent(sale, inputs=[Order(), Order()], world=emptied_theatre), every=100)
+def test_emptied(fault_case):
+    fault_case.run()
+"""
+
+
+def test_case_of_several_runs_is_skipped_if_only_a_fixture_resets_the_world(tmp_path: Path) -> None:
+    selected = "no-fault or discovered-cases or reserve/action/duplicate-on-two"
+    output = run_pytest(tmp_path, "-k", selected, tests=RESET_BY_A_FIXTURE)
+    assert "2 passed, 3 skipped" in output, output
+    for name in ("test_one", "test_two"):
+        assert f"{name}: races and discovered cases were skipped" in output
+    assert "never triggered" not in output

@@ -292,3 +292,37 @@ def test_row_lock_of_a_paused_saga_stalls_nothing(postgres_database, suffix, pas
 
     result = two_sales(world).run("sale/no-fault")
     assert result.consistent == passes, result.told()
+
+
+@pytest.mark.parametrize("is_right", [True, False])
+def test_check_may_be_sync_and_fails_if_it_returns_false(is_right):
+    class Terse(Office):
+        def check(self, end):
+            return is_right
+
+        async def check_all(self, ends):
+            return is_right
+
+    results = {"check": run_one(Terse, "sale/no-fault"), "check_all": two_sales(Terse).run("sale/no-fault")}
+    for method, result in results.items():
+        wrong = (f"World.{method} returned False; use `assert` to show what is wrong",)
+        assert result.findings == (() if is_right else wrong)
+
+
+def test_program_whose_world_needs_a_fixture_is_discovered_later():
+    fixtures = {}
+
+    async def program(client, _):
+        async with client.open("sale"):
+            pass
+
+    def world():
+        return fixtures["world"]()
+
+    matrix = FaultMatrix.client_driven(program, world=world)
+    (case,) = matrix.cases(discover=False)
+    assert case.name == "saga/discovered-cases"
+    with pytest.raises(KeyError):
+        matrix.run(case)
+    fixtures["world"] = type("Unchecked", (Office,), {"check": lambda *_: None})
+    assert matrix.run(case).consistent

@@ -29,7 +29,7 @@ from amends.testing._matrix.faults import ACTION, Delivery, SignalFault
 from amends.testing._matrix.invariants import REJECTIONS, SUCCEEDED, UNKNOWN, History, ObservedCall, violations
 from amends.testing._matrix.outcomes import handlers_recovered, reached_limit
 from amends.testing._matrix.point_faults import PointWatcher
-from amends.testing._matrix.report import Result, check_text, letter_text, state_text
+from amends.testing._matrix.report import Result, findings_of, letter_text, state_text
 from amends.testing._matrix.world import Trait
 from amends.testing._runtime.journal import JournalEvent, Noted
 from amends.testing._runtime.virtual_time import VirtualLoop
@@ -58,6 +58,8 @@ ENDED = frozenset({saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATE
 
 OPERATOR_ROUNDS = 3
 """How many times open dead letters are retried, with faults lifted, before the case fails."""
+
+REAL_CLOCK_HINT = "\nIf the handler waits for a lease or cache to expire, make its fake read the event loop's time()."
 
 SHORTEST_REST_S = 15.0
 """How long every case waits after its saga ends. The coordinator sweeps three times in it."""
@@ -307,7 +309,8 @@ class CaseRunner:
             return saga
         letters = "; ".join(letter_text(letter) for letter in _open(saga))
         self._end = f"{state}, {letters}" if letters else state
-        self.add_finding(f"L1: the saga is {state} and never ends, {why}" + (f": {letters}" if letters else ""))
+        hint = REAL_CLOCK_HINT if self._operator_rounds == OPERATOR_ROUNDS else ""
+        self.add_finding(f"L1: the saga is {state} and never ends, {why}" + (f": {letters}" if letters else "") + hint)
         return None
 
     async def _check_stable(self, ended: saga_pb2.Saga) -> None:
@@ -380,12 +383,7 @@ class CaseRunner:
         return seen.state == COMPENSATED and reached_limit(saga.failure) and handlers_recovered(seen)
 
     async def _check_world(self, world: World, end: End) -> None:
-        try:
-            await world.check(end)
-        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
-            raise
-        except BaseException as error:  # noqa: BLE001 - pytest's failures do not derive from Exception
-            self.add_finding(check_text(error))
+        self._findings += await findings_of(lambda: world.check(end), "check")
 
     @property
     def _environment(self) -> Environment:

@@ -21,7 +21,7 @@ from amends.testing._matrix.cases import EITHER, AnySaga, Cases, FaultCase, Inje
 from amends.testing._matrix.client_driven import AbortBeforeCommit, ProgramRunner, Recording
 from amends.testing._matrix.faults import COMPENSATION
 from amends.testing._matrix.races import Search, explore, open_world, run_scheduled
-from amends.testing._matrix.report import Result, check_text
+from amends.testing._matrix.report import Result, findings_of
 from amends.testing._matrix.world import ConcurrentWorld, End, MatrixSpec, Program, Trait, WorldMaker
 from amends.testing._runtime.scheduler import Scheduler, current_scheduler
 from amends.testing._runtime.schedules import Point, Schedule
@@ -112,6 +112,11 @@ class ConcurrentSagas:
             if not (serial.consistent and scheduler.replicas_differ):
                 return serial  # with equal replicas, the case on one replica has made the same runs
         return explore(once, plan.search, seed=seed)
+
+    def run_in_sequence(self, troubles: InjectorFactory) -> Result:
+        """Run the sagas once, one after another, each with these faults."""
+        plan = _Plan(dict.fromkeys(range(len(self._members)), troubles), Search(firsts=(0,)))
+        return run_scheduled(partial(self._run_once, self.cases()[0], plan, 0), Scheduler(Schedule(0)))
 
     def _all_plans(self) -> Iterator[tuple[FaultCase, _Plan]]:
         everyone = range(len(self._members))
@@ -244,14 +249,7 @@ class _Together:
         if len({runner.saga_id for runner in self._runners}) < len(self._runners):
             raise DefinitionError("the programs of a concurrent matrix must open sagas with different IDs")
         ends = [share.end for share in shares if share.end is not None]
-        try:
-            if len(ends) == len(shares):
-                await world.check_all(ends)
-        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
-            raise
-        except BaseException as error:  # noqa: BLE001 - pytest's failures do not derive from Exception
-            return [check_text(error, "check_all")]
-        return []
+        return await findings_of(lambda: world.check_all(ends), "check_all") if len(ends) == len(shares) else []
 
     async def call(self, site: CallSite, send: Send) -> Answer:
         """See `Fault`."""

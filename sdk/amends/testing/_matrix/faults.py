@@ -9,6 +9,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
+from amends.participant.context import StepKind
 from amends.testing._runtime.in_process import ProcessDied
 from amends.testing._runtime.scheduler import current_scheduler
 from amends_coordinator.rehearsal import Answer, Outcome
@@ -201,6 +202,17 @@ class Refused(_CallInjector):
 
     async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         return _refused("rejected by the fault matrix", sealed=self._sealed)
+
+
+class AllRefused(Injector):
+    """Every action that can roll the saga back is rejected, so none has an effect."""
+
+    def __init__(self) -> None:
+        super().__init__("", persistent=True)
+
+    async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
+        is_refused = site.kind is not StepKind.RETRIABLE and self.fires("", site.direction)
+        return _refused("rejected by the fault matrix", sealed=True) if is_refused else None
 
 
 class ReplyLost(_ReplyInjector):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeGuard, TypeVar, cast, overload
@@ -16,6 +17,7 @@ from amends.testing._matrix.cases import (
     COMPENSATION_FAILED,
     Cases,
     FaultCase,
+    InjectorFactory,
     Record,
     baseline_of,
     cases_of,
@@ -23,8 +25,9 @@ from amends.testing._matrix.cases import (
 from amends.testing._matrix.client_driven import ProgramCases, ProgramRunner, Recording, with_positions
 from amends.testing._matrix.concurrent import ConcurrentSagas, ConcurrentWorldMaker, Member, members_of
 from amends.testing._matrix.discovery import Recorder
+from amends.testing._matrix.faults import AllRefused
 from amends.testing._matrix.paths import Explorer
-from amends.testing._matrix.races import open_world, run_with_races
+from amends.testing._matrix.races import open_world, race_of, run_with_races
 from amends.testing._matrix.report import FaultMatrixFailure, Result
 from amends.testing._matrix.world import MatrixSpec, Program, Scenario, Trait, World, WorldMaker
 from amends.testing._runtime.journal import CoordinatorFailed, JournalEvent
@@ -50,6 +53,13 @@ T = TypeVar("T")
 W = TypeVar("W", bound=World)
 
 LATE_DISCOVERY = "discovered-cases"
+
+NOT_RESET = (
+    "races and discovered cases were skipped, because they run the saga several times and the world keeps the data of "
+    "earlier runs; reset all data in the world, not in a fixture"
+)
+
+NOT_RESET_HINT = "the world seems to keep the data of earlier runs; reset all data in the world, not in a fixture"
 
 
 class FaultMatrix(Generic[In, Out]):
@@ -196,9 +206,14 @@ class FaultMatrix(Generic[In, Out]):
 
         Args:
             discover: If False, a declared saga does not run now. The case `discovered-cases` then stands for the cases
-                that only a run can find.
+                that only a run can find. It also stands for a program's cases if its world or the program raises.
         """
-        return self._cases if discover or not self._listed_cases() else self._cases_before_discovery()
+        if discover:
+            return self._cases
+        if not self._listed_cases():
+            with suppress(Exception):  # The case raises it again, unless a fixture was missing.
+                return self._cases
+        return self._cases_before_discovery()
 
     def case(self, name: str) -> FaultCase:
         """Return the case with this name.
@@ -226,12 +241,38 @@ class FaultMatrix(Generic[In, Out]):
         self.cases()
         return () if self._explorer is None else tuple(self._explorer.not_run())
 
-    def run(self, case: FaultCase | str, *, seed: int = 0) -> Result:
+    def run(self, case: FaultCase | str, *, seed: int = 0, verify_reset: bool = False) -> Result:
         """Run and check a case on virtual time. The same seed gives the same run.
 
         This method creates an event loop, so call it from synchronous code.
+
+        Args:
+            case: The case, or its name.
+            seed: Seed for IDs and jitter.
+            verify_reset: Skip a passing case of several runs if the world keeps data between runs. Its handlers then
+                take every request for a duplicate. The pytest plugin sets this for a test with fixtures.
         """
         found = self.case(case) if isinstance(case, str) else case
+        result = self._run(found, seed)
+        if not (verify_reset and self._has_several_runs(found) and self._keeps_data):
+            return result
+        if result.consistent:
+            return replace(result, met=False, skip_reason=NOT_RESET)
+        return replace(result, findings=(*result.findings, NOT_RESET_HINT))
+
+    def _has_several_runs(self, case: FaultCase) -> bool:
+        return case.fault == LATE_DISCOVERY or race_of(case) is not None
+
+    @cached_property
+    def _keeps_data(self) -> bool:
+        """Whether the check fails for a saga that commits, or for a following one that has no effect."""
+        results = (self._run_with(troubles) for troubles in (tuple, lambda: (AllRefused(),)))
+        return any(finding.startswith("World.check") for result in results for finding in result.findings)
+
+    def _run_with(self, troubles: InjectorFactory) -> Result:
+        return self._run(replace(self._baselines()[0], troubles=troubles), 0)
+
+    def _run(self, found: FaultCase, seed: int) -> Result:
         runs = 0
 
         def run_once(case: FaultCase) -> Result:
@@ -249,7 +290,7 @@ class FaultMatrix(Generic[In, Out]):
             # A world that a fixture resets holds the data of this case's earlier runs. `no-fault` has its own test.
             baseline = next(each for each in self._baselines() if each.scenario == found.scenario)
             if not run_once(baseline).consistent:
-                return replace(result, case=found, findings=(), met=False)
+                return replace(result, case=found, findings=(), met=False, skip_reason=NOT_RESET)
         return result
 
     @cached_property
@@ -387,8 +428,14 @@ class _ConcurrentMatrix(FaultMatrix[Any, None]):
     def _listed_cases(self) -> tuple[FaultCase, ...]:
         return self._sagas.cases()
 
-    def run(self, case: FaultCase | str, *, seed: int = 0) -> Result:
-        return self._sagas.run(self.case(case) if isinstance(case, str) else case, seed=seed)
+    def _has_several_runs(self, case: FaultCase) -> bool:
+        return True
+
+    def _run_with(self, troubles: InjectorFactory) -> Result:
+        return self._sagas.run_in_sequence(troubles)
+
+    def _run(self, found: FaultCase, seed: int) -> Result:
+        return self._sagas.run(found, seed=seed)
 
 
 AnyMatrix: TypeAlias = FaultMatrix[Any, Any]
@@ -408,6 +455,7 @@ class MatrixCase:
         seed: Seed for IDs and jitter.
         replay: The command that reruns this test.
         unmet: Called with a reason if the fault was never triggered, for example `pytest.skip`.
+        verify_reset: See `FaultMatrix.run`.
 
     Attributes:
         was_run: Whether `run` was called.
@@ -422,7 +470,9 @@ class MatrixCase:
         seed: int = 0,
         replay: str = "",
         unmet: Callable[[str], object] | None = None,
+        verify_reset: bool = False,
     ) -> None:
+        self._verify_reset = verify_reset
         self.matrix, self.case, self.seed, self.replay, self._unmet = matrix, case, seed, replay, unmet
         self.was_run = False
         self.result: Result | None = None
@@ -438,11 +488,11 @@ class MatrixCase:
         """
         __tracebackhide__ = True  # hide this frame from pytest's report
         self.was_run = True
-        self.result = result = self.matrix.run(self.case, seed=self.seed)
+        self.result = result = self.matrix.run(self.case, seed=self.seed, verify_reset=self._verify_reset)
         if not result.consistent:
             raise FaultMatrixFailure(result.report(replay=self.replay))
         if not result.met and self._unmet is not None:
-            self._unmet(f"the fault of {self.case.name} was never triggered")
+            self._unmet(result.skip_reason or f"the fault of {self.case.name} was never triggered")
         return result
 
 

@@ -1,22 +1,25 @@
 """Derives the cases at failure points from the points that a call reaches.
 
 Each call gets cases for the points that it reaches without a fault. A run with one of those faults may reach more: a
-clean-up, or a query before a retry. Those points get cases in which both fail.
+clean-up, or a query before a retry. Those points get cases in which both fail. A handler may also succeed in another
+way, as with a second provider. That work is then retried and compensated.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol, Self
 
 from amends.testing._matrix.cases import EITHER
-from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP, Injector
+from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP, Injector, ReplyLost, SoftAbort
+from amends.testing._matrix.invariants import SUCCEEDED
 from amends.testing._matrix.point_faults import CRASH, LeftUnknown, PointFault, PointSpec
 
 if TYPE_CHECKING:
     from amends.testing._matrix.cases import FaultCase, InjectorFactory
+    from amends.testing._matrix.invariants import ObservedCall
     from amends.testing._matrix.point_faults import Visit
 
 CLIENT = "client"
@@ -29,6 +32,8 @@ class Call(Protocol):
 
     @property
     def typical(self) -> FaultCase: ...
+    @property
+    def attempts(self) -> Sequence[ObservedCall]: ...
     @property
     def visits(self) -> Sequence[Sequence[Visit]]: ...
     def after(self, injectors: InjectorFactory, call: str = "") -> Self: ...
@@ -44,15 +49,21 @@ def point_cases(call: Call) -> Iterator[FaultCase]:
     for spec in specs:
         yield _case(call, spec)
     if kind in (ACTION, COMPENSATION, CLIENT):
+        branches: set[Hashable] = set()
         for spec in specs:
             if not spec.persistent and spec.failure != CRASH:
-                yield from _error_path_cases(call, replace(spec, delays_retry=False), set(points))
+                yield from _error_path_cases(call, replace(spec, delays_retry=False), set(points), branches)
+            if kind == ACTION and spec.delays_retry:
+                yield from _refused_retry_cases(call, replace(spec, delays_retry=False))
     if kind == ACTION:
         yield from _cases_of_unknown(call, specs)
 
 
-def _error_path_cases(call: Call, first: PointSpec, known: set[str]) -> Iterator[FaultCase]:
-    """Fail the points that are reached only once `first` has failed, or once the handler has given up on it."""
+def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: set[Hashable]) -> Iterator[FaultCase]:
+    """Fail the points that are reached only once `first` has failed, or once the handler has given up on it.
+
+    `branches` collects the sequences of points that have their `_fallback_cases`.
+    """
     attempts = call.after(_injectors(call, first)).visits
     firsts = [first]
     if len(_by_point(attempts[:1]).get(first.point, ())) > first.number:
@@ -64,6 +75,42 @@ def _error_path_cases(call: Call, first: PointSpec, known: set[str]) -> Iterator
         for visits in found.values():
             for spec in _specs(visits, ""):
                 yield _case(failed, spec, first=each)
+        succeeded = [SUCCEEDED in attempt.replies for attempt in failed.attempts]
+        branch = tuple((visit.point.name, visit.returned) for visits in failed.visits for visit in visits)
+        if any(succeeded if found else succeeded[:1]) and branch not in branches:
+            branches.add(branch)
+            yield from _fallback_cases(call, each)
+
+
+def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
+    """Retry and compensate a call that has succeeded although `first` failed."""
+    step, direction, failed = call.typical.step, call.typical.direction, call.after(_injectors(call, first))
+
+    def then(target: Call, fault: str, story: str, injectors: InjectorFactory) -> FaultCase:
+        return target.case(f"{_name(first)}-then-{fault}", f"{_story(first)}; then {story}", injectors, EITHER)
+
+    def soft_abort() -> tuple[Injector, ...]:
+        return (SoftAbort(step, persistent=True),)
+
+    yield then(failed, "reply-lost", "the reply is lost", lambda: (ReplyLost(step, direction),))
+    undo = failed.after(soft_abort, COMPENSATION)
+    if direction != ACTION or not undo.attempts:
+        return
+    yield then(failed, "soft-abort", "the saga rolls back", soft_abort)
+    yield then(failed, "abort-without-reply", "the saga is aborted without the reply", lambda: (LeftUnknown(step),))
+    usual = _by_point(call.after(soft_abort, COMPENSATION).visits)
+    for name, visits in _by_point(undo.visits).items():
+        for spec in () if name in usual else _specs(visits[:1], OF_UNKNOWN):
+            yield then(undo, _name(spec), _story(spec), _injectors(undo, spec))
+
+
+def _refused_retry_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
+    """Fail the retry with each error that proves no effect. It proves nothing about the first call, which had one."""
+    failed = call.after(_injectors(call, first))
+    calls = [visit.point for visits in failed.visits for visit in visits if visit.point.name == first.point]
+    for failure in calls[1].failures if len(calls) > 1 else ():
+        if not (failure.may_follow_effect or failure.suggests_absence):
+            yield _case(failed, PointSpec(point=first.point, number=2, failure=failure.name, after=False), first=first)
 
 
 def _cases_of_unknown(action: Call, specs: Sequence[PointSpec]) -> Iterator[FaultCase]:

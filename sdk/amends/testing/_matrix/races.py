@@ -54,9 +54,14 @@ class Search:
     share_key: bool = False
 
 
+def race_of(case: FaultCase) -> Race | None:
+    """Return the injector that makes two of a case's requests race, if it has one."""
+    return next((each for each in case.troubles() if isinstance(each, Race)), None)
+
+
 def run_with_races(case: FaultCase, run: Callable[[], Result], *, seed: int) -> Result:
     """Run a case once, or under many schedules if two of its requests race."""
-    race = next((each for each in case.troubles() if isinstance(each, Race)), None)
+    race = race_of(case)
     if race is None:
         return run()
     return explore(run, Search(firsts=(0,) if race.is_symmetric else (0, 1), share_key=True), seed=seed)

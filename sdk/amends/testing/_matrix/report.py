@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import re
 import textwrap
 import traceback
@@ -12,7 +14,7 @@ from typing import TYPE_CHECKING
 from amends.v1 import saga_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from amends.testing._matrix.cases import FaultCase
 
@@ -36,6 +38,7 @@ class Result:
         timeline: The formatted events, in virtual time.
         met: Whether the fault was triggered. If not, the case demands no outcome and proves nothing. For example, a
             participant without a barrier never reaches the barrier's commit.
+        skip_reason: Why `met` is false, if the cause is not a fault that never fired.
     """
 
     case: FaultCase
@@ -44,6 +47,7 @@ class Result:
     findings: tuple[str, ...]
     timeline: str
     met: bool
+    skip_reason: str = ""
 
     @property
     def consistent(self) -> bool:
@@ -96,7 +100,20 @@ def state_text(saga: saga_pb2.Saga) -> str:
     return saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_")
 
 
-def check_text(error: BaseException, method: str = "check") -> str:
+async def findings_of(check: Callable[[], object], method: str) -> list[str]:
+    """Call a world's check, which may be sync, and describe its failure if it has one."""
+    try:
+        returned = check()
+        if inspect.isawaitable(returned):
+            returned = await returned
+    except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException as error:  # noqa: BLE001 - pytest's failures do not derive from Exception
+        return [_check_text(error, method)]
+    return [f"World.{method} returned False; use `assert` to show what is wrong"] if returned is False else []
+
+
+def _check_text(error: BaseException, method: str) -> str:
     """Describe a failure of a world's check, quoting the source line if the error has no message."""
     frames = traceback.extract_tb(error.__traceback__)
     here = next((frame for frame in reversed(frames) if frame.name == method), frames[-1] if frames else None)
