@@ -175,7 +175,13 @@ def state_change(event: Event) -> Event:
 
 
 def move_to_end(events: list[Event], event: Event) -> None:
-    events[:] = [*(each for each in events if each is not event), event]
+    """Make an event the newest. Its state change stays in place if a later event has replaced one of its values."""
+    later = takewhile(lambda each: each is not event, reversed(events))
+    if all(each.actions.state_delta.keys().isdisjoint(event.actions.state_delta) for each in later):
+        events[:] = [*(each for each in events if each is not event), event]
+        return
+    moved = event.model_copy(update={"actions": event.actions.model_copy(update={"state_delta": {}})})
+    events[:] = [*(state_change(each) if each is event else each for each in events), moved]
 
 
 def hide_repeated_texts(events: list[Event], invocation: str, agent: str, callers: Sequence[str]) -> None:
