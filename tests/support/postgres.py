@@ -10,7 +10,6 @@ PostgreSQL refuses to run as root, so the server then runs as `nobody`.
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import os
 import pwd
@@ -34,7 +33,7 @@ UNPRIVILEGED = "nobody"
 START_BOUND_S = 30
 STOP_BOUND_S = 20
 PORTS_TRIED = 5
-PARENT_DEATH_SIGNAL = 1  # Linux calls it PR_SET_PDEATHSIG
+LAUNCHER = Path(__file__).with_name("launcher.py")
 
 CONFIGURATION = """
 listen_addresses = '127.0.0.1'
@@ -234,19 +233,16 @@ class PostgresServer:
         return (self.folder / "server.log").read_text(errors="replace")
 
     def spawn(self, command: list[str]) -> subprocess.Popen[bytes]:
+        ids = (os.geteuid(), os.getegid()) if self._account is None else (self._account.pw_uid, self._account.pw_gid)
         with (self.folder / "server.log").open("ab") as output:
             return subprocess.Popen(
-                [str(self._binaries / command[0]), *command[1:]],
+                [sys.executable, "-IS", LAUNCHER, *map(str, ids), self._binaries / command[0], *command[1:]],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 cwd=self.folder,
                 env={"LC_ALL": "C", "TZ": "UTC"},
                 start_new_session=True,
-                preexec_fn=_EndWithParent(),  # noqa: PLW1509 - one system call, looked up before the fork
-                user=None if self._account is None else self._account.pw_uid,
-                group=None if self._account is None else self._account.pw_gid,
-                extra_groups=None if self._account is None else [],
             )
 
     def _readable_copy(self, package: Path) -> Path:
@@ -267,17 +263,6 @@ def replicated_servers(package: Path) -> Generator[tuple[PostgresServer, Postgre
         cleanup.callback((primary := PostgresServer(package)).stop)
         cleanup.callback((standby := PostgresServer(package, primary=primary)).stop)
         yield primary, standby
-
-
-class _EndWithParent:
-    """Makes the kernel stop the child process when the test process dies (Linux)."""
-
-    def __init__(self) -> None:
-        self._libc = ctypes.CDLL(None)
-
-    def __call__(self) -> None:
-        if sys.platform == "linux":
-            self._libc.prctl(PARENT_DEATH_SIGNAL, signal.SIGQUIT)
 
 
 class LedgerDatabases:

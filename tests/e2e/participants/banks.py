@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
-import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -15,7 +15,7 @@ from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from bank.v1.bank_pb2 import Money, Transfer
 from shop.demo.snapshot import query
-from tests.support.processes import spawn_async
+from tests.support.fork_server import ForkedProcess, fork
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import pause
 
@@ -54,7 +54,7 @@ class BankSystem:
     data: Path
     coordinator: Process
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
-    running: dict[str, asyncio.subprocess.Process] = field(default_factory=dict[str, asyncio.subprocess.Process])
+    running: dict[str, ForkedProcess] = field(default_factory=dict)
 
     async def open(self, name: str, *options: str) -> None:
         """Start a bank on a free port and wait until it is registered."""
@@ -62,9 +62,10 @@ class BankSystem:
         accounts = [part for account in BANKS[name] for part in ("--account", account)]
         command = ["bank.process", name, "--coordinator", self.coordinator.address, "--data", str(self.data)]
         with (self.data / f"{name}.log").open("ab") as log:
-            self.running[name] = await self.cleanup.enter_async_context(
-                spawn_async(sys.executable, "-m", *command, *accounts, *options, stdout=log, stderr=log)
-            )
+            process = await fork(*command, *accounts, *options, environment=dict(os.environ), stderr=log.fileno())
+        self.running[name] = process
+        self.cleanup.push_async_callback(process.wait)
+        self.cleanup.callback(process.send_signal, signal.SIGKILL)
 
         while not await self._instances(name) - before:
             await pause()
