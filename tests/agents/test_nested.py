@@ -26,6 +26,7 @@ NESTINGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["direct", "agent_tool", "single_turn", "loop_in_tool"])
 @pytest.mark.parametrize("callback", ["before_model_callback", "after_model_callback"])
 @pytest.mark.parametrize("kind", ["partial", "complete", "empty"])

@@ -90,6 +90,7 @@ async def test_quiet_and_late_failures_do_not_commit(chat, calls, callbacks, opt
     assert reason in found
 
 
+@pytest.mark.slow
 @rehearsed
 async def test_rollback_continues_past_a_failed_compensation(chat):
     status, _ = await chat.start(chat.sequence(agent("only", "a", "permanent", "rejected")))
@@ -141,6 +142,7 @@ async def test_abandoned_run_rolls_back(chat):
     assert effects == ["a", "undo a"]
 
 
+@pytest.mark.slow
 @rehearsed
 async def test_unknown_outcome_raises_and_reports_no_status(chat):
     outage = agent("second", before_agent_callback=lambda **_: chat.rehearsal.kill(restart_after=timedelta(days=1)))
@@ -281,6 +283,7 @@ PLACES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("how", ["tool", "no_event", "skipped"])
 @rehearsed

@@ -37,6 +37,7 @@ KILLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", KILLS)
 @pytest.mark.parametrize("how", ["retry", "new message", "new message to a workflow"])
 @rehearsed

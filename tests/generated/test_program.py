@@ -13,11 +13,13 @@ from tests.support.generated.scenario import CallFault, Run, Saga, Scenario, Ste
 from tests.support.generated.shrink import decode, encode, shrink
 
 
+@pytest.mark.slow
 def test_first_seeds_pass(capsys):
     assert main(["--seeds", "6"]) == 0
     assert re.fullmatch(r"generated: sagas=\d\d? violations=0 unfinished=0", capsys.readouterr().out.splitlines()[-1])
 
 
+@pytest.mark.slow
 def test_seed_gives_the_same_run():
     """Several clients wait for one saga here, so the order in which they wake must repeat too."""
     runs = tuple(Run(attach="create", overlaps=True) for _ in range(6))

@@ -41,6 +41,7 @@ def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[
     assert states >= MIN_STATES // SHARDS
 
 
+@pytest.mark.slow
 def test_no_walk_breaks_a_promise() -> None:
     """S1 to S6, S8 to S12, L1: steps with different options, and every operator command."""
     for seed in range(MIXED):

@@ -43,6 +43,7 @@ def check_history(seed):
         assert before.attention_required == any(each.closed_time is None for each in before.dead_letters)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds",
     [

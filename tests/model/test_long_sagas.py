@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -73,6 +74,7 @@ class History:
         assert not list(unsupported_claims(self.saga, list(self.truths.values()))), event
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(plan=plans(), choices=st.lists(CHOICES, max_size=40))
 def test_random_history_keeps_every_promise_and_ends(plan, choices):

@@ -11,6 +11,7 @@ from tests.model.simulation.simulation import FAULTS, simulate
 from tests.support.processes import CHECKOUT
 
 
+@pytest.mark.slow
 def test_invariants_hold_under_every_fault(capsys):
     assert main(["--seeds", "8"]) == 0
     events, summary = capsys.readouterr().out.splitlines()

@@ -33,6 +33,7 @@ class SlowCoordinator:
         await bulk.apply()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate_per_s", [5, 200])
 def test_commands_follow_the_rate_despite_latency(rate_per_s):
     coordinator = SlowCoordinator()

@@ -27,6 +27,7 @@ def refuse_some(session: Session) -> pb.DoResponse:
     return response
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_random_call_order(stage: Stage, seed: int) -> None:
     """S2, S4: at most one effect and one undo; a seal means no effect; an OK is final."""

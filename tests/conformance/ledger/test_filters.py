@@ -187,6 +187,7 @@ async def disagreements(ledger: Ledger, combined: Sequence[tuple[str, str]], *, 
     return wrong
 
 
+@pytest.mark.slow
 async def test_each_filter_alone_and_with_state_and_time(ledger: Ledger) -> None:
     assert await disagreements(ledger, COMBINED, limit=LIMIT) == []
 

@@ -48,6 +48,7 @@ class UnreliablePublisher(MemoryPublisher):
             raise ConnectionResetError("taken, but the answer was lost")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-sync"], indirect=True)
 async def test_order_and_delivery_survive_random_faults(rig: Rig) -> None:
     """O2, O3: every event arrives, and first deliveries are ordered per key."""

@@ -145,6 +145,7 @@ async def test_unreachable_nats_raises_unavailable() -> None:
             await publisher.publish(event(1))
 
 
+@pytest.mark.slow
 async def test_delivery_survives_a_nats_crash(nats_broker: NatsBroker, tmp_path: Path) -> None:
     """O2, O3: the server is killed while events are on their way; each key arrives whole, in order, each event once."""
     rig = Rig(f"sqlite:///{tmp_path / 'participant.db'}", threaded=False)

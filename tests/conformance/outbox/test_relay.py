@@ -208,6 +208,7 @@ async def test_broker_outage_counts_no_attempts(rig: Rig, caplog: pytest.LogCapt
     assert (texts(publisher.events, "a"), texts(publisher.events, "b")) == (["a1", "a2"], ["b1", "b2"])
 
 
+@pytest.mark.slow
 async def test_only_one_relay_delivers(rig: Rig) -> None:
     """O3: of several relays one delivers, so nothing is delivered twice and no order is broken."""
     publisher = MemoryPublisher()

@@ -22,6 +22,7 @@ def paths(routes):
     return [path.format(id="s1", name="failing") for path in routes]
 
 
+@pytest.mark.slow
 async def test_every_page_needs_sign_in_and_every_command_an_operator(site):
     await site.fail("s1")
     async with site.http() as anonymous, site.http("viewer") as viewer:
@@ -38,6 +39,7 @@ async def test_every_page_needs_sign_in_and_every_command_an_operator(site):
     assert (await site.sagas.get("s1")).attention_required
 
 
+@pytest.mark.slow
 async def test_forged_requests_change_nothing(site):
     await site.fail("s1")
     async with site.http("operator") as client:
@@ -54,6 +56,7 @@ async def test_forged_requests_change_nothing(site):
     assert (await site.sagas.get("s1")).attention_required
 
 
+@pytest.mark.slow
 async def test_pages_escape_markup_and_redact_payloads(site):
     with TracerProvider().get_tracer("test").start_as_current_span("request") as span:
         await site.fail("s1")
@@ -73,6 +76,7 @@ async def test_pages_escape_markup_and_redact_payloads(site):
         assert f'href="https://traces.test/{span.get_span_context().trace_id:032x}"' in revealed
 
 
+@pytest.mark.slow
 async def test_bad_urls_get_an_explanation(site):
     async with site.http("operator") as client:
         for path, status, text in (
@@ -89,6 +93,7 @@ async def test_bad_urls_get_an_explanation(site):
             assert (response.status_code, text in response.text, "<i " in response.text) == (status, True, False), path
 
 
+@pytest.mark.slow
 async def test_paging_keeps_a_relative_time_filter(site):
     for number in range(27):
         await site.sagas.start(waiting, Note([]), saga_id=f"w{number}")
@@ -99,6 +104,7 @@ async def test_paging_keeps_a_relative_time_filter(site):
     assert second.count(">approval<") == 2  # the current step
 
 
+@pytest.mark.slow
 async def test_abort_resolve_and_bulk_resolve(site):
     await site.fail("s1", "s2")
     handle = await site.sagas.start(waiting, Note([]), saga_id="w1")

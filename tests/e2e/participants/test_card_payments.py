@@ -78,6 +78,7 @@ async def test_retry_replays_first_response(tmp_path: Path) -> None:
     assert call_history(tmp_path) == [("Authorize", "OK", True), ("Authorize", "OK", False)]
 
 
+@pytest.mark.slow
 async def test_twenty_calls_with_one_key_at_once_are_one_authorisation(tmp_path: Path) -> None:
     """S2: also across processes, because they all send the provider one key."""
     async with AsyncExitStack() as stack:

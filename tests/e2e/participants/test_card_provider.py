@@ -143,6 +143,7 @@ async def test_a_bad_request_is_explained(
     assert states(tmp_path) == []
 
 
+@pytest.mark.slow
 @pytest.mark.crash
 @pytest.mark.parametrize(("moment", "made"), [("before", 0), ("after", 1)])
 async def test_keys_survive_a_crash(tmp_path: Path, moment: str, made: int) -> None:

@@ -50,6 +50,7 @@ def test_empty_database_keeps_the_demo_ledger(
     assert upgraded(postgres_database) == ["public"]
 
 
+@pytest.mark.slow
 def test_another_ledger_is_left_alone(tmp_path: Path, postgres_ledger: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """S9: the demo uses a temporary schema instead."""
     monkeypatch.setenv("LEDGER_URL", postgres_ledger)

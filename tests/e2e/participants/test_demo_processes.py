@@ -13,6 +13,7 @@ from shop.demo.stage import fresh_stage
 from tests.support.waiting import eventually_blocking
 
 
+@pytest.mark.slow
 def test_early_exit_is_reported_with_code_and_output(tmp_path: Path) -> None:
     child = start_child("broken", ["shop.process", "nonsense"], log=tmp_path / "broken.log", environment=os.environ)
     eventually_blocking(lambda: child.process.poll() is not None, what="the process ends by itself", bound_s=30)
@@ -23,6 +24,7 @@ def test_early_exit_is_reported_with_code_and_output(tmp_path: Path) -> None:
     assert stop_children([child]) == ()
 
 
+@pytest.mark.slow
 def test_a_running_process_is_stopped(tmp_path: Path) -> None:
     options = ["shop.process", "inventory", "--coordinator", "127.0.0.1:1", "--data", str(tmp_path)]
     child = start_child("inventory", options, log=tmp_path / "inventory.log", environment=os.environ)

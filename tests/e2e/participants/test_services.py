@@ -48,6 +48,7 @@ async def test_retry_replays_first_response(tmp_path: Path) -> None:
     assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "OK", True), ("Reserve", "OK", False)]
 
 
+@pytest.mark.slow
 async def test_twenty_calls_with_one_key_at_once_do_the_work_once(tmp_path: Path) -> None:
     """S2: also across processes."""
     async with AsyncExitStack() as stack:

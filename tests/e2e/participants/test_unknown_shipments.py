@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import grpc
+import pytest
 
 from amends import Committed, Compensated, Saga
 from amends.v1 import registry_service_pb2, saga_pb2
@@ -97,6 +98,7 @@ async def shipped(place: Shop) -> tuple[saga_pb2.Saga, Committed[None] | Compens
     return saga, end
 
 
+@pytest.mark.slow
 async def test_lookup_recovers_lost_shipment_response(tmp_path: Path) -> None:
     """S6."""
     async with shop(tmp_path) as place:
@@ -107,6 +109,7 @@ async def test_lookup_recovers_lost_shipment_response(tmp_path: Path) -> None:
     assert query(tmp_path / "shipping.db", "SELECT country FROM shipment") == [("Chile",)]
 
 
+@pytest.mark.slow
 async def test_sealed_lookup_cancels_order_and_rejects_late_shipment(tmp_path: Path) -> None:
     """S4, S6."""
     async with shop(tmp_path) as place:

@@ -34,6 +34,7 @@ def definition(promise: Promise) -> Timeline:
     return saga
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
 async def test_abort_interrupts_backoff(ledger_url: str, tmp_path: Path, promise: Promise) -> None:
     """S4, S10, L1: the saga is reloaded, and the step is compensated without another attempt."""

@@ -50,6 +50,7 @@ def gaps_s(stage: Stage, step: str) -> list[float]:
     return [begin - end for end, begin in zip(ends, begins[1:], strict=False)]
 
 
+@pytest.mark.slow
 @POLICIES
 async def test_compensation_is_retried_with_backoff(tmp_path: Path, policy: CompensationFailurePolicy) -> None:
     """L1, S5."""
@@ -64,6 +65,7 @@ async def test_compensation_is_retried_with_backoff(tmp_path: Path, policy: Comp
         assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]
 
 
+@pytest.mark.slow
 async def test_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
     """S4, L1: the saga is COMPENSATED only after an operator's retry."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
@@ -82,6 +84,7 @@ async def test_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
         assert stage.participant.effects("b") == 0
 
 
+@pytest.mark.slow
 async def test_halt_waits_for_dead_letter(tmp_path: Path) -> None:
     """S4, S5."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:

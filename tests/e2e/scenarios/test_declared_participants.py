@@ -31,6 +31,7 @@ async def targets(coordinator: EmbeddedCoordinator) -> dict[str, str]:
     return {each.name: each.connection.target for each in listed.participants}
 
 
+@pytest.mark.slow
 async def test_unreachable_participant_does_not_block_startup(tmp_path: Path) -> None:
     """L2: it is registered once it is up, and is known at the next start."""
     async with acme(tmp_path) as company:

@@ -38,6 +38,7 @@ def held_back(*, pivot: bool = False, findable: bool = False) -> Timeline:
     return saga
 
 
+@pytest.mark.slow
 async def test_delayed_action_is_rejected(rig: Rig, tmp_path: Path) -> None:
     """S4: the null compensation sealed the key, so the handler never runs."""
     async with barred(rig, tmp_path) as scene:
@@ -49,6 +50,7 @@ async def test_delayed_action_is_rejected(rig: Rig, tmp_path: Path) -> None:
         assert rig.effects() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
 async def test_sealed_lookup_settles_the_step(rig: Rig, tmp_path: Path, *, pivot: bool) -> None:
     """S4, S6: it needs no compensation, and a pivot needs no operator."""

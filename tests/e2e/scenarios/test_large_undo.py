@@ -13,6 +13,7 @@ from tests.support.scenarios.sagas import Do, Undo
 pytestmark = pytest.mark.scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "limit"), [(700_000, 1 << 20), (2_500_000, 3 << 20)])
 async def test_undo_binds_a_large_input_and_a_large_response(tmp_path, size, limit):
     """S4: the second case also exceeds a default gRPC server's 4 MiB."""

@@ -42,6 +42,7 @@ def copying(name: str) -> Saga[ScenarioInput, ScenarioOutput]:
     return saga
 
 
+@pytest.mark.slow
 async def test_payloads_at_the_limit_and_beyond(tmp_path: Path) -> None:
     """L1, L2: an oversized input is refused, and an oversized response is an unknown outcome.
 
@@ -116,6 +117,7 @@ async def test_every_list_has_the_same_limits(tmp_path: Path) -> None:
                 await ask(request(page_size=size))
 
 
+@pytest.mark.slow
 async def test_labels_at_the_limit(tmp_path: Path) -> None:
     """16 labels of the longest keys and values are kept, and the saga is found by each."""
     labels = {f"k{number:02d}{'x' * 60}": "ü" * 256 for number in range(16)}
@@ -128,6 +130,7 @@ async def test_labels_at_the_limit(tmp_path: Path) -> None:
             assert [saga.saga_id for saga in found.sagas] == ["s"]
 
 
+@pytest.mark.slow
 async def test_sixty_four_steps(tmp_path: Path) -> None:
     """The longest saga runs to its end, and its last step's refusal undoes all others, newest first (S5)."""
     names = [f"s{number:02d}" for number in range(63)]

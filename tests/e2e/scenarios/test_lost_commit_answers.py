@@ -45,6 +45,7 @@ class LossyCommits:
             raise OperationalError("COMMIT", None, ConnectionResetError("planted: committed, but the answer is lost"))
 
 
+@pytest.mark.slow
 async def test_every_saga_commits(tmp_path: Path, ledger_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """S2, S12: each call is made once."""
     kind = SqliteDialect if ledger_url.startswith("sqlite") else PostgresqlDialect

@@ -43,6 +43,7 @@ def packed(*details: Message) -> bytes:
     return bytes(status.SerializeToString())
 
 
+@pytest.mark.slow
 async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> None:
     """S4: unusual values that parse are kept."""
     garbage = {
@@ -66,6 +67,7 @@ async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> No
     assert found["unknown_fields"].intents[0].response.value == GOOD + b"\xf8\x3f\x07"
 
 
+@pytest.mark.slow
 async def test_malformed_error_text_and_details(tmp_path: Path) -> None:
     """S4: error text is sanitized and truncated. Unreadable details do not change a rejection."""
     no = Code.FAILED_PRECONDITION

@@ -31,6 +31,7 @@ def undone_by(promise: Promise) -> Timeline:
     return saga
 
 
+@pytest.mark.slow
 async def test_compensation_is_null_at_same_participant(rig: Rig, tmp_path: Path) -> None:
     """S4: no handler runs, and the result is proven."""
     async with barred(rig, tmp_path) as scene:
@@ -47,6 +48,7 @@ async def test_compensation_is_null_at_same_participant(rig: Rig, tmp_path: Path
         assert rig.effects() == []
 
 
+@pytest.mark.slow
 async def test_compensation_runs_once_at_other_participant(rig: Rig, tmp_path: Path) -> None:
     """S4: that participant cannot know whether the action ran, so the saga is unproven."""
     async with barred(rig, tmp_path) as scene:

@@ -214,6 +214,7 @@ async def test_retries_after_terminate_keep_compensation_order(ledger_url: str, 
         ]
 
 
+@pytest.mark.slow
 async def test_pivot_resolved_as_not_happened_rolls_back(tmp_path: Path) -> None:
     """S6."""
     async with begun(tmp_path, saga_of("CP"), {"b": [LOST]}) as (operator, steps):

@@ -41,6 +41,7 @@ async def second(tmp_path, postgres_ledger):
         yield node
 
 
+@pytest.mark.slow
 async def test_registrations_are_visible_at_once_on_other_nodes(first, second):
     async def instances():
         found = await second.registry.ListParticipants(registry_service_pb2.ListParticipantsRequest())
@@ -59,6 +60,7 @@ async def test_registrations_are_visible_at_once_on_other_nodes(first, second):
         assert found.definition.version == registered.definition.version
 
 
+@pytest.mark.slow
 async def test_client_driven_saga_alternates_between_nodes(first, second):
     servicer, server = NamedSteps(), ParticipantServer("steps", coordinator=first.address, port=0)
     server.add(servicer)

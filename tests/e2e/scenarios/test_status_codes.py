@@ -38,6 +38,7 @@ IMPATIENT = timedelta(milliseconds=100)
 NEXT_IS_REFUSED = {"no": [Reply(code=Code.FAILED_PRECONDITION)]}
 
 
+@pytest.mark.slow
 async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     """S4: only a documented rejection proves no effect. Other codes are compensated."""
     plan = {code.name.lower(): [Reply(code=code, text=NO)] for code in Code if code is not Code.OK}
@@ -57,6 +58,7 @@ async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     assert all(saga.unproven == (short(saga) == unknown) for saga in found.values())
 
 
+@pytest.mark.slow
 async def test_every_status_code_from_a_compensation(tmp_path: Path) -> None:
     """S4: only OK succeeds. Other codes are retried, then parked."""
     codes = [code for code in Code if code is not Code.OK]

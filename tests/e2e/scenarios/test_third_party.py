@@ -63,6 +63,7 @@ async def test_registration_by_descriptor_file(tmp_path: Path) -> None:
         assert company.charge("s", "charge1") is not None
 
 
+@pytest.mark.slow
 async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
     """S3: the retry gets ALREADY_EXISTS, and the account is charged once."""
     async with acme(tmp_path) as company, embedded_coordinator(tmp_path) as coordinator:

@@ -52,6 +52,7 @@ async def once_the_window_is_over(saga: saga_pb2.Saga, step: str, direction: str
     await eventually(lambda: datetime.now(tz=UTC) > end, what="the window is over")
 
 
+@pytest.mark.slow
 async def test_compensation_is_not_retried_with_expired_key(ledger_url: str, tmp_path: Path) -> None:
     """S2, S4: it could run twice. A forced retry marks the saga unproven."""
     async with staged(ledger_url, tmp_path) as stage:
@@ -93,6 +94,7 @@ async def test_pivot_is_not_retried_with_expired_key(ledger_url: str, tmp_path: 
         assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)
 
 
+@pytest.mark.slow
 async def test_retry_with_expired_key_uses_lookup(ledger_url: str, tmp_path: Path) -> None:
     """S6."""
     async with staged(ledger_url, tmp_path) as stage:

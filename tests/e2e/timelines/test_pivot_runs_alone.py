@@ -72,6 +72,7 @@ def test_builder_refuses_step_parallel_to_pivot() -> None:
         saga.pivot("p", GUARDED.do(name="p"), after=[first])
 
 
+@pytest.mark.slow
 async def test_the_pivot_waits_for_every_branch(ledger_url: str, tmp_path: Path) -> None:
     """S6."""
     async with staged(ledger_url, tmp_path) as stage:

@@ -36,6 +36,7 @@ def definition(promise: Promise, fate: Fate) -> Timeline:
     return saga
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("promise", [GUARDED, KEYED, UNPROMISED], ids=["barrier", "key", "none"])
 @pytest.mark.parametrize("fate", [Fate.DROPPED, Fate.UNHEARD])
 async def test_pivot_parks_and_nothing_is_compensated(

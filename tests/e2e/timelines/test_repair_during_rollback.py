@@ -89,6 +89,7 @@ async def test_halt_blocks_earlier_compensations(ledger_url: str, tmp_path: Path
         assert undone(stage)[-1] == "a"
 
 
+@pytest.mark.slow
 async def test_halt_waits_for_operator(ledger_url: str, tmp_path: Path) -> None:
     """S4: the saga is COMPENSATION_FAILED and counts the compensations owed."""
     async with staged(ledger_url, tmp_path) as stage:

@@ -70,6 +70,7 @@ async def test_compensations_wait_for_in_flight_call(ledger_url: str, tmp_path: 
         assert [stage.participant.effects(step) for step in "abc"] == [0, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["abort", "sibling"])
 async def test_call_is_cancelled_after_grace_period(ledger_url: str, tmp_path: Path, how: str) -> None:
     """S4, S5: it is compensated, and the barrier rejects the late request."""

@@ -73,6 +73,7 @@ def ledgers(monkeypatch):
     return found
 
 
+@pytest.mark.slow
 async def test_sdk_reads_a_saga_that_one_response_does_not_hold(tmp_path):
     async with serving(tmp_path, saga_limit_bytes=LIMIT) as coordinator:
         handle = await waiting(coordinator, 9)
@@ -146,6 +147,7 @@ async def test_encrypted_request_and_output_of_many_megabytes_stay_whole(tmp_pat
     assert from_outline.intents[0].response.value.count(b"1000000 !") == 9 * 500
 
 
+@pytest.mark.slow
 async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "OUTLINE_BYTES", len(NOTE))
     monkeypatch.setattr(reading, "BATCH_BYTES", 3 * len(NOTE) + 1_000)
@@ -304,6 +306,7 @@ async def test_large_responses_take_turns(monkeypatch):
     await asyncio.wait_for(asyncio.create_task(respond(size)), 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("predates_limit", "outcome"), [(True, Committed), (False, Compensated)])
 async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit, outcome):
     """S12."""

@@ -43,6 +43,7 @@ async def fetch(stub, payload):
     return data
 
 
+@pytest.mark.slow
 async def test_default_client_reads_every_payload_of_a_large_saga(tmp_path):
     text = "x" * 700_000
     async with embedded_coordinator(tmp_path) as coordinator:
@@ -62,6 +63,7 @@ async def test_default_client_reads_every_payload_of_a_large_saga(tmp_path):
             assert (await refused(stub.GetSagaPayload(request))).paths == (path,)
 
 
+@pytest.mark.slow
 async def test_payload_above_4_mib_is_returned_in_chunks(tmp_path):
     text = "0123456789" * 450_000
     async with embedded_coordinator(tmp_path, payload_limit_bytes=8 << 20) as coordinator:

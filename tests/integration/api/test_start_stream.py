@@ -313,6 +313,7 @@ async def bounded(served: Served, *, capacity: int) -> AsyncGenerator[Bounded]:
         await server.stop(None)
 
 
+@pytest.mark.slow
 async def test_client_that_stops_reading_gets_backpressure(served: Served) -> None:
     """Covers L2."""
     await served.register()

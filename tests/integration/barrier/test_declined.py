@@ -35,6 +35,7 @@ def payment(step=debit, **options):
     return saga
 
 
+@pytest.mark.slow
 @AMOUNTS
 @GUARDS
 @pytest.mark.parametrize(

@@ -260,6 +260,7 @@ async def test_call_cannot_override_a_header_of_the_stream():
     assert [value for key, value in handler.headers[0] if key == "x-identity"] == ["proxy"]
 
 
+@pytest.mark.slow
 @pytest.mark.infrastructure
 async def test_streams_stay_below_the_default_body_limit_of_nginx(frames):
     async with participant(Handler()) as server:

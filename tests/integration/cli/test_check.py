@@ -164,6 +164,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.slow
 def test_check_needs_no_coordinator_extra(folder: Path) -> None:
     (folder / "sound.py").write_text(HEAD + 'trip.pivot("pay", Pay())\n')
     done = subprocess.run([sys.executable, "-c", WITHOUT_COORDINATOR], check=False, capture_output=True, text=True)
@@ -191,6 +192,7 @@ print("what a module prints stands in no report")
     assert names("two.py:alias", "two.py:rest") == ["two.py:alias trip", "two.py:rest rest"]
 
 
+@pytest.mark.slow
 def test_import_output_stays_out_of_json(folder: Path) -> None:
     """C code and subprocesses bypass `sys.stdout`."""
     (folder / "loud.py").write_text(
@@ -297,6 +299,7 @@ def test_types_from_a_descriptor_set(folder: Path, runner: CliRunner) -> None:
     assert "types.binpb is not a descriptor set." in check(runner, target, "--descriptors", "types.binpb").stderr
 
 
+@pytest.mark.slow
 def test_types_from_protos(folder: Path, runner: CliRunner) -> None:
     protos = Path(__file__).parents[2] / "protos"
     types = ("--proto", "definitions_test/v1/lodging.proto", "-I", str(protos), "--json")

@@ -79,6 +79,7 @@ def test_unusable_proto_gets_one_sentence(protos: Path, runner: CliRunner, name:
     assert error in done.stderr
 
 
+@pytest.mark.slow
 def test_generated_modules_work(protos: Path, runner: CliRunner, tmp_path: Path) -> None:
     done = runner.invoke(
         app,
@@ -98,6 +99,7 @@ def test_generated_modules_work(protos: Path, runner: CliRunner, tmp_path: Path)
     assert used.returncode == 0, used.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handlers", "lets"),
     [
@@ -114,6 +116,7 @@ def test_sync_handler_stubs(protos: Path, runner: CliRunner, tmp_path: Path, han
     assert lets in (tmp_path / "made/bakery/v1/bakery_pb2_grpc.pyi").read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_the_working_directory_is_the_default_include_path(
     protos: Path, runner: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -82,6 +82,7 @@ def test_serve_without_a_usable_ledger() -> None:
     assert "secret" not in done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_migrate_is_safe_to_repeat(runner: CliRunner, tmp_path: Path) -> None:
     for _ in range(2):
         done = runner.invoke(app, ["migrate", "--ledger-url", f"sqlite:///{tmp_path / 'ledger.db'}"])

@@ -210,6 +210,7 @@ async def test_restored_ledger_starts_under_a_hold(tmp_path):
         assert entries[-1].details_json == '{"scope": "PARTICIPANT", "target": "steps"}'
 
 
+@pytest.mark.slow
 async def test_hold_mistakes(system):
     assert "target: is required" in await system.cli("hold place participant --reason x", exit_code=1)
     assert "target: must be empty" in await system.cli("hold place everything steps --reason x", exit_code=1)

@@ -88,6 +88,7 @@ async def test_calls_and_watches_move_to_a_healthy_node(form, how):
         assert (await anext(watch)).state == Saga.STATE_COMMITTED
 
 
+@pytest.mark.slow
 async def test_one_late_call_does_not_leave_a_node_that_answers_others(in_order):
     async with Node() as slow, Node() as spare, connection.connect(f"{slow.address},{spare.address}") as api:
         request = WaitSagaRequest(saga_id="trip", wait_timeout=timedelta(seconds=30))

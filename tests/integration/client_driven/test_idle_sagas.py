@@ -105,6 +105,7 @@ def test_memory_limit_unloads_the_oldest_but_never_the_only_saga():
     run(main)
 
 
+@pytest.mark.slow
 def test_large_sagas_take_turns_while_small_ones_commits_and_aborts_pass():
     """L1, L2, S12: each waits for longer than its idle timeout."""
 
@@ -138,6 +139,7 @@ def test_large_sagas_take_turns_while_small_ones_commits_and_aborts_pass():
     run(main)
 
 
+@pytest.mark.slow
 def test_large_parallel_steps_outlast_a_long_call_while_memory_is_full():
     """L1: the call takes longer than the SDK retries SAGA_BUSY."""
 

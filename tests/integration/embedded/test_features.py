@@ -45,6 +45,7 @@ class Job:
     name: str
 
 
+@pytest.mark.slow
 async def test_declared_and_client_driven_sagas_run_on_an_encrypted_ledger(url, tmp_path, caplog, capfd):
     """S4: both styles commit and roll back. The log goes to standard logging only."""
     caplog.set_level(logging.INFO, "amends.coordinator")
@@ -134,6 +135,7 @@ async def test_participant_cannot_register_a_unix_address(url):
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
+@pytest.mark.slow
 async def test_shutdown_waits_for_a_handler_that_uses_the_client(url, sockets):
     service, entered, finish = Service("embedded.Slow"), asyncio.Event(), asyncio.Event()
 
@@ -157,6 +159,7 @@ async def test_shutdown_waits_for_a_handler_that_uses_the_client(url, sockets):
     assert calls == ["slow"]
 
 
+@pytest.mark.slow
 def test_handlers_of_the_sync_form_use_the_client(url):
     service = Service("embedded.Nested")
 

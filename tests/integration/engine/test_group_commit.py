@@ -8,6 +8,8 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 
+import pytest
+
 from amends import Committed, ParticipantServer, SagaClient
 from amends_coordinator.bootstrap import Coordinator, migrate
 from amends_coordinator.ledger.factory import dialect_of
@@ -95,6 +97,7 @@ async def test_a_saga_costs_one_transaction_for_each_step_and_one_more(tmp_path:
         assert ledger.statistics.commits - before <= DECISIONS
 
 
+@pytest.mark.slow
 async def test_concurrent_sagas_share_transactions(tmp_path: Path) -> None:
     """L2: the write is blocked until all 64 have decided, so machine speed does not matter."""
     together = GatedServicer()

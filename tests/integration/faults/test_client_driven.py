@@ -27,6 +27,7 @@ def test_client_crashes_need_no_operator():
         assert (result.findings, result.met, "operator" in result.end) == ((), True, False), result.told()
 
 
+@pytest.mark.slow
 def test_parallel_calls_and_a_fallback():
     async def program(client, store):
         async with client.open() as saga:
@@ -57,6 +58,7 @@ async def random_key(saga, store):
         effect.done(store.apply(f"order/{uuid4()}", "reserve"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "case", "finding"),
     [
@@ -91,6 +93,7 @@ def test_program_must_open_a_saga():
         FaultMatrix.client_driven(lambda *_: asyncio.sleep(0), world=store_world).cases()
 
 
+@pytest.mark.slow
 def test_coordinator_killed_just_after_an_abort_is_replaced():
     """L1: the abort wakes the sweeper at the moment that it is cancelled."""
     assert ORDER.run("order/charge/compensation/killed-before-intent").findings == ()

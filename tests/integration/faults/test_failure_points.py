@@ -67,6 +67,7 @@ def test_correct_code_passes(kind, part):
         assert result.consistent, result.told()
 
 
+@pytest.mark.slow
 def test_timeline_shows_the_points_and_an_error_that_proves_nothing_happened_never_follows_the_effect():
     matrix = matrix_of(office.Office)
     names = [case.fault for case in point_cases(matrix)]

@@ -12,12 +12,14 @@ if TYPE_CHECKING:
     from amends.testing import MatrixCase
 
 
+@pytest.mark.slow
 @pytest.mark.fault_matrix(GIFT, every=29)
 def test_a_gift_leaves_the_shop_consistent(fault_case: MatrixCase) -> None:
     """S2 to S6, S8, S10, S12, L1 with parallel steps, an at-most-once step and no pivot."""
     fault_case.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -63,6 +63,7 @@ WITHOUT_BARRIER = FaultMatrix(order, input=TEAPOT, world=WithoutBarrierWorld)
 MAY_REFUSE_TO_CAPTURE = FaultMatrix(order, input=TEAPOT, world=MayRefuseToCaptureWorld)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("matrix", "case", "step", "fault", "wrong"),
     [

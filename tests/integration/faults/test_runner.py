@@ -58,6 +58,7 @@ def test_world_setup_error_fails_the_case(capsys: pytest.CaptureFixture[str]) ->
     assert "no place for a shop" in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

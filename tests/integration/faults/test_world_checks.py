@@ -29,6 +29,7 @@ class SilentWorld(BankWorld):
         raise LookupError
 
 
+@pytest.mark.slow
 def test_operator_intervention_can_be_forbidden() -> None:
     """L1 allows it by default."""
     case = "transfer/complete/action/refused-until-parked"
@@ -59,6 +60,7 @@ def test_error_without_message_quotes_its_source_line() -> None:
     )
 
 
+@pytest.mark.slow
 def test_same_seed_gives_same_result() -> None:
     case = "transfer/debit/action/killed-after-effect"
     first, again, other = (TRANSFER.run(case, seed=seed) for seed in (3, 3, 4))

@@ -48,6 +48,7 @@ async def test_fan_out_over_responses_skips_the_items_that_failed(rehearsal):
     assert log.done == ["a", "b", "c", "A", "B", "C"]
 
 
+@pytest.mark.slow
 @rehearsed
 async def test_watch_of_a_large_saga_skips_versions_and_ends_at_once(rehearsal):
     saga = Saga("s", input=Order)
@@ -82,6 +83,7 @@ def test_work_per_item_is_flat_when_no_request_can_be_built():
     assert large < small
 
 
+@pytest.mark.slow
 def test_work_per_item_is_flat_over_the_responses_of_a_fan_out():
     saga = Saga("s", input=Order)
     first = saga.for_each("first", saga.input.jobs, work, concurrency=1)

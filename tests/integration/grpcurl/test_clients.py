@@ -54,6 +54,7 @@ async def test_buf_curl_lists_methods_and_prints_every_payload(tmp_path: Path) -
         assert got["saga"]["input"]["any"]["value"] == {"@type": "type.googleapis.com/odd.v1.Odd", "name": "n"}
 
 
+@pytest.mark.slow
 @pytest.mark.grpcurl
 async def test_grpcurl_prints_every_payload(grpcurl: Path, tmp_path: Path) -> None:
     """Covers L2."""
@@ -66,6 +67,7 @@ async def test_grpcurl_prints_every_payload(grpcurl: Path, tmp_path: Path) -> No
         assert got["saga"]["input"]["any"]["@value"] == "YWJj"
 
 
+@pytest.mark.slow
 @pytest.mark.grpcurl
 async def test_payloads_stay_readable_across_participant_changes_and_restarts(grpcurl: Path, tmp_path: Path) -> None:
     seen: list[Any] = []
@@ -114,6 +116,7 @@ def team(number: int) -> registry_service_pb2.RegisterParticipantRequest:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.grpcurl
 async def test_types_of_many_participants_stay_distinct(grpcurl: Path, tmp_path: Path) -> None:
     async with embedded_coordinator(tmp_path) as coordinator:

@@ -59,6 +59,7 @@ def store(request, tmp_path):
     return Store(url, tmp_path)
 
 
+@pytest.mark.slow
 async def test_canary_never_reaches_the_database(store, tmp_path):
     store.key_file.write_text(CliRunner().invoke(app, ["key", "create"]).output)
     async with embedded_coordinator(tmp_path, ledger_url=store.url, encryption_key_file=str(store.key_file)) as node:
@@ -91,6 +92,7 @@ async def test_canary_never_reaches_the_database(store, tmp_path):
     assert CANARY in store.dump()
 
 
+@pytest.mark.slow
 async def test_rotation_keeps_every_row_readable(store):
     for name, keys in {"a": (), "b": (OLD,), "c": (NEW, OLD)}.items():
         ledger = await store.open(name, *keys)

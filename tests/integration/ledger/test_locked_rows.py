@@ -54,6 +54,7 @@ async def test_an_open_transaction_stops_only_its_saga(postgres_ledger: str, loc
     await ledger.close()
 
 
+@pytest.mark.slow
 @pytest.mark.timeline
 async def test_locked_saga_is_retried_with_backoff(postgres_ledger: str) -> None:
     """Retries are few, and the saga's decisions keep their order."""

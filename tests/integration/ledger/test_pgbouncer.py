@@ -31,6 +31,7 @@ def session_states(url, count):
         return [dict(client.execute(SESSION_STATE)) for client in clients]
 
 
+@pytest.mark.slow
 async def test_transaction_pooling_leaves_no_session_state(postgres, postgres_database):
     ask(postgres_database, f"ALTER DATABASE {postgres_database.rpartition('/')[2]} SET DateStyle = 'SQL, DMY'")
     with pgbouncer(postgres, postgres_database, pool_size=3) as url:
@@ -46,6 +47,7 @@ async def test_transaction_pooling_leaves_no_session_state(postgres, postgres_da
         assert session_states(url, 3) == clean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "pool_size"), [("transaction", 1), ("session", 10)])
 async def test_nodes_share_the_pool_and_fence_each_other(postgres, postgres_ledger, mode, pool_size):
     """S7: no node pins a server connection, so one is enough for transaction pooling."""

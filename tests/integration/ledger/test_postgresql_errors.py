@@ -143,6 +143,7 @@ async def test_conflicts_are_retried_without_backoff(postgres_ledger: str, sqlst
     await ledger.close()
 
 
+@pytest.mark.slow
 async def test_invalid_data_fails_only_its_decision(postgres_ledger: str) -> None:
     """L2: no value is truncated, and no error quotes stored data."""
     ledger, _ = await open_server(postgres_ledger)
@@ -186,6 +187,7 @@ async def test_nul_in_a_payload_and_in_text(postgres_ledger: str) -> None:
     await ledger.close()
 
 
+@pytest.mark.slow
 async def test_server_outage(postgres: PostgresServer, postgres_ledger: str) -> None:
     """L1, S11: calls fail in bounded time, and the next node finds every acknowledged write."""
     ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3)

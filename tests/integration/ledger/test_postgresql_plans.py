@@ -57,6 +57,7 @@ async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
     assert 1 <= batches <= 4  # decisions reach the writer in groups of 32
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("analysed_rows", [0, 1, 5])
 async def test_writes_use_the_primary_key_after_an_early_analyze(postgres_database, monkeypatch, analysed_rows):
     upgrade(postgres_database)

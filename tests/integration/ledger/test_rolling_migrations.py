@@ -34,6 +34,7 @@ def next_release(tmp_path, postgres_database):
     return run
 
 
+@pytest.mark.slow
 async def test_old_nodes_run_and_restart_after_an_expansion(postgres_database, next_release):
     running, _ = await open_server(postgres_database)
     await assert_round_trip(running, "before")
@@ -48,6 +49,7 @@ async def test_old_nodes_run_and_restart_after_an_expansion(postgres_database, n
     assert ask(postgres_database, "SELECT * FROM amends_version") == [("9000",)]
 
 
+@pytest.mark.slow
 async def test_contraction_waits_for_old_nodes_and_then_refuses_them(postgres_database, next_release):
     contract = "UPDATE amends_compatibility SET oldest_revision = '9000'"
     running, _ = await open_server(postgres_database)

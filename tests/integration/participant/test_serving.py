@@ -170,6 +170,7 @@ async def participant_process(coordinator: str) -> AsyncGenerator[asyncio.subpro
         yield process
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 async def test_a_signal_ends_a_process_cleanly(number: signal.Signals) -> None:
     """L1: it finishes its calls, deregisters, logs no error and exits with 0."""

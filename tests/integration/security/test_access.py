@@ -151,6 +151,7 @@ async def test_watch_continues_with_a_rotated_token_and_ends_on_revocation(secur
             await following
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["max_requests_per_s", "max_pending_starts"])
 async def test_excess_starts_get_retry_info_and_the_sdk_retries(site, setting):
     async with site.coordinator(**{setting: 20}), site.participant(), site.client("shop") as client:
@@ -178,6 +179,7 @@ async def test_stream_limit_is_per_principal(site):
         assert await batched_starts(shop, []) == []
 
 
+@pytest.mark.slow
 async def test_cli_creates_a_token_that_works_without_a_restart(secured):
     environment = as_environment(secured.files() | {"coordinator": secured.address, "auth_file": secured.auth_file})
 

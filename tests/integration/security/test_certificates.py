@@ -89,6 +89,7 @@ def test_unusable_files_stop_startup_and_never_replace_working_ones(site, caplog
     assert all(load() != before for load, before in zip(loaders, working, strict=True))
 
 
+@pytest.mark.slow
 async def test_every_hop_survives_unusable_renewals_and_takes_usable_ones(site):
     ca = site.authority.cert_pem.bytes()
     usable = [

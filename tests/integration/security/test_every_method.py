@@ -63,6 +63,7 @@ async def snapshot(site):
         return lists, await get(GetSagaRequest(saga_id="s1"))
 
 
+@pytest.mark.slow
 async def test_every_method_refuses_missing_bad_expired_and_weak_credentials(secured):
     async with secured.participant(), secured.client("shop") as client:
         await client.run(store, INPUT, saga_id="s1")

@@ -62,6 +62,7 @@ def plan(participant: RawSteps, *, a_undo: Reply | None = None, b: Reply | None 
     participant.plan["a/compensation"] = [a_undo or Reply()]
 
 
+@pytest.mark.slow
 async def test_outcome_counters_match_the_ledger(sink: Receiver, tmp_path: Path) -> None:
     async with embedded_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps() as participant:
         await coordinator.announce("steps", participant.address)
@@ -106,6 +107,7 @@ DAMAGE = (
 """Corruption that is detected when claiming, when opening the ledger, and by the driver."""
 
 
+@pytest.mark.slow
 async def test_unreadable_saga_dead_letters_are_counted_once(sink: Receiver, tmp_path: Path) -> None:
     """Covers L2."""
     async with raw_steps({"a": [Reply(delay_s=60)]}) as participant:

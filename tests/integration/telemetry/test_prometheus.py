@@ -41,6 +41,7 @@ async def scrape_until(port: int, condition: Callable[[Samples], bool]) -> Sampl
     return page
 
 
+@pytest.mark.slow
 async def test_metrics_match_the_ledger(tmp_path: Path) -> None:
     for _ in range(2):  # each coordinator in a process has its own counts
         port = free_port()

@@ -170,6 +170,7 @@ async def test_caller_context_passes_through_without_an_exporter(tmp_path: Path)
     assert [seen.metadata["traceparent"] for seen in participant.seen] == [starter]
 
 
+@pytest.mark.slow
 @pytest.mark.infrastructure
 async def test_repairs_and_restarts_never_change_an_exported_span(sink, tmp_path, monkeypatch):
     """The receiver fails the test if one span id arrives with different content."""
@@ -192,6 +193,7 @@ async def test_repairs_and_restarts_never_change_an_exported_span(sink, tmp_path
     assert undos == [("amends.error",), ("amends.error",), ()]
 
 
+@pytest.mark.slow
 async def test_client_driven_saga_is_traced_and_counted(sink, tmp_path):
     async with embedded_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps({}) as participant:
         await coordinator.announce("steps", participant.address)

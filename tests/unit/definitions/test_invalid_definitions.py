@@ -87,6 +87,7 @@ def test_very_long_path_is_truncated() -> None:
     assert len(caught.value.faults[0].description) < 300
 
 
+@pytest.mark.slow
 def test_validation_stops_after_200_violations() -> None:
     """Covers L2."""
     misspelt = " ".join(f'bindings {{ target: "gest{index}" input: "guset" }}' for index in range(10_000))

@@ -112,6 +112,7 @@ RETRY_IN_3_S = Retry(initial_delay=3 * SECOND, maximum_delay=3 * SECOND)
 DAY_S = 86_400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("corrected", ["before the stop", "during the restart"])
 async def test_retry_that_was_scheduled_a_day_ahead_runs_after_a_restart(tmp_path, corrected):
     """L1: after the correction, another write makes the saga's own row look current."""

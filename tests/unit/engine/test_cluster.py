@@ -226,6 +226,7 @@ async def test_unexpected_heartbeat_error_stops_the_engine(cluster):
         await node.running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capacity", [1, 2, 7])
 @in_cluster
 async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):

@@ -129,6 +129,7 @@ def best_effort(place):
     return saga
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", ["dead", "hung"])
 @pytest.mark.parametrize("place", ["first", "before the pivot", "after the pivot", "fan-out", "poll", "on_compensated"])
 @in_cluster
@@ -140,6 +141,7 @@ async def test_best_effort_step_costs_about_one_budget(cluster, place, outage):
     assert {(saga.state, saga.due_time, saga.dead_letters) for saga in map(cluster.saga, ids)} == {(state, None, ())}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call_s", [0.05, 2])
 @pytest.mark.parametrize("place", ["first", "after the pivot"])
 @in_cluster
@@ -163,6 +165,7 @@ async def test_best_effort_step_waits_for_a_participant_that_replies(cluster, pl
     assert {cluster.saga(each).intent("mail", Direction.ACTION).state for each in ids} == {IntentState.SUCCEEDED}
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_best_effort_steps_outlast_an_outage_shorter_than_their_budget(cluster):
     node = await cluster.add(world := World("hung"))
@@ -196,6 +199,7 @@ async def test_time_under_a_hold_is_not_an_outage(cluster):
     assert (await node.end("s0")).saga.intent("mail", Direction.ACTION).state is IntentState.SUCCEEDED
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_signal_times_out_beside_a_throttled_call(cluster):
     saga = paid()
@@ -218,6 +222,7 @@ def with_stock(form):
     return saga
 
 
+@pytest.mark.slow
 @outages
 @pytest.mark.parametrize(("form", "count"), [("fan-out", 1), ("chain", 1), ("step", 2 * MANY)])
 @in_cluster

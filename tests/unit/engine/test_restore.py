@@ -142,6 +142,7 @@ async def test_budgets_keep_what_was_left(cluster, kind, call_s):
     assert (cluster.saga().state, len(node.participants.calls)) == (SagaState.COMMITTED, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"idempotency_window": 12 * HOUR}, {"at_most_once": True}], ids=str)
 @pytest.mark.parametrize(
     ("resolution", "state"),

@@ -69,6 +69,7 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
     assert cluster.saga().state is (SagaState.COMMITTED if wake == "signal" else SagaState.COMPENSATED)
 
 
+@pytest.mark.slow
 @ways_to_leave
 @pytest.mark.parametrize("sleep", ["retry", "hold", "dead letter"])
 @in_cluster

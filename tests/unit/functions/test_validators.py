@@ -323,6 +323,7 @@ async def refund():
     raise AssertionError("never awaited")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "problem"),
     [

@@ -74,6 +74,7 @@ async def test_cancelled_read_loses_no_types(ledger: CountingLedger) -> None:
     assert (await refreshed(types)).file_of_symbol(TYPE) is not None
 
 
+@pytest.mark.slow
 async def test_refresh_reads_one_known_definition(ledger: CountingLedger) -> None:
     for number in range(40):
         await ledger.put_definition(stored_errand(name=f"errand_{number}", created_time=Instant(NOW + number)))

@@ -125,6 +125,7 @@ def large_files(name: str) -> FileDescriptorSet:
     return FileDescriptorSet(file=[file])
 
 
+@pytest.mark.slow
 async def test_announcement_cost_does_not_grow_with_participants(bench: Bench) -> None:
     """L2: all participants register at once after a restart."""
     times_s: list[float] = []

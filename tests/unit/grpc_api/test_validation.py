@@ -132,6 +132,7 @@ def test_services_are_full_names() -> None:
     assert paths(lambda checks: checks.services("services", ("a.v1.B", "a/b", ""))) == ["services[1]", "services[2]"]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10**17), st.from_regex(SAGA_ID, fullmatch=True))
 def test_saga_tokens_round_trip(instant: int, saga_id: str) -> None:
     place = (Instant(instant), SagaId(saga_id))

@@ -48,6 +48,7 @@ def test_instants_round_trip_through_datetime(instant: Instant) -> None:
     assert column.process_result_value(bound, dialect) == instant
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.builds(

@@ -116,6 +116,7 @@ async def test_a_relay_is_used_once() -> None:
         await relay.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("missing", "module"), [("sqlalchemy", "amends.outbox"), ("nats", "amends.outbox.nats")])
 def test_missing_extra_is_named(missing: str, module: str) -> None:
     code = f"import sys; sys.modules[{missing!r}] = None; import {module}"

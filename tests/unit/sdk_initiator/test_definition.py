@@ -6,6 +6,7 @@ import subprocess
 import sys
 from datetime import timedelta
 
+import pytest
 from google.protobuf import descriptor_pool
 from google.protobuf.duration_pb2 import Duration
 from grpc import StatusCode
@@ -148,6 +149,7 @@ def test_the_descriptors_are_complete_and_in_order() -> None:
     assert (options.compensation, options.timeout.seconds) == ("CancelBooking", 2)
 
 
+@pytest.mark.slow
 def test_definition_is_identical_across_processes() -> None:
     code = "from tests.support.client.travel import whole_saga; print(whole_saga().fingerprint())"
     path = [entry for entry in sys.path if entry]

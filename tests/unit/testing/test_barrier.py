@@ -6,6 +6,7 @@ import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+import pytest
 from sqlalchemy import Column, Integer, MetaData, String, Table, select
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
@@ -103,6 +104,7 @@ def test_crash_before_commit_has_no_effect(tmp_path: Path) -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_an_action_that_arrives_after_its_undo_is_refused(tmp_path: Path) -> None:
     """A null compensation leaves a mark, and the hanging action finds it, an hour later."""
 

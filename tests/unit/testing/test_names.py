@@ -8,6 +8,8 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 from amends import testing
 
 LIGHT = """\
@@ -45,6 +47,7 @@ def test_a_run_without_rehearsals_loads_no_coordinator() -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_missing_extra_error_names_the_install_command() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_THE_EXTRA], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

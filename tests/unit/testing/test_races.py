@@ -77,6 +77,7 @@ class FreshOffice(Office):
         return super().participants()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "world",
     [

@@ -282,6 +282,7 @@ def test_definitions_are_validated() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_missing_participant_appears_in_the_timeline() -> None:
 
     async def main() -> str:

@@ -201,6 +201,7 @@ async def test_effect_without_a_key_is_not_repeated(client, store):
     assert store.log == ["job"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_key", [False, True])
 @pytest.mark.parametrize("first_s", [2, 4, 30])
 @pytest.mark.parametrize("first_refused", [False, True])

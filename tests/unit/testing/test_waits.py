@@ -184,6 +184,7 @@ def failures(matrix, names):
     return [result.told() for result in map(matrix.run, cases) if not result.consistent]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["sleep", "future_of_call_later", "batcher"])
 def test_matrix_delivers_a_duplicate_to_a_waiting_handler(name):
     assert not failures(matrix_of(IN_LOOP[name][0]), ["action/duplicate-at-once"])
