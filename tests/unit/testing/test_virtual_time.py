@@ -278,3 +278,17 @@ def test_join_counts_as_a_wait_on_every_python_version():
         await joining
 
     run(main, patience_s=5)
+
+
+def test_clock_pauses_while_a_new_thread_waits_for_its_first_turn():
+    class SlowToStart(threading.Thread):
+        def _bootstrap(self):  # the first Python code in a new thread
+            time.sleep(0.05)
+            super()._bootstrap()
+
+    async def main() -> float:
+        async with asyncio.timeout(1):
+            await asyncio.to_thread(SlowToStart().start)
+        return now_s()
+
+    assert run(main) == 0

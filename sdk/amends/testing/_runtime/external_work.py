@@ -133,6 +133,8 @@ class Threads:
 
 def _state(thread: threading.Thread, frame: FrameType) -> object:
     """Return a value that changes whenever the thread has run, or None if it is runnable."""
+    if _is_starting_thread(frame):
+        return None
     if not HAS_PROC:
         return frame.f_code, frame.f_lasti
     try:
@@ -146,6 +148,13 @@ def _state(thread: threading.Thread, frame: FrameType) -> object:
     if b"State:\tR" in status or b"State:\tD" in status:
         return None
     return frame.f_lasti, status.partition(b"voluntary_ctxt_switches")[2]
+
+
+def _is_starting_thread(frame: FrameType) -> bool:
+    """`Thread.start` waits for the new thread, which cannot be observed before it has run."""
+    if module_of(frame) != "threading":
+        return False
+    return any(each.f_code.co_name == "start" and module_of(each) == "threading" for each in callers(frame)[:3])
 
 
 def waits_for_lock(frame: FrameType) -> bool:
