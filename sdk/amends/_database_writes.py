@@ -11,11 +11,12 @@ import gc
 import re
 import sys
 import threading
+import time
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from amends import _started_work
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
     from django.db.backends.base.base import BaseDatabaseWrapper
     from sqlalchemy import Connection
+    from sqlalchemy.engine import ExceptionContext
 
 T = TypeVar("T")
 
@@ -40,6 +42,8 @@ _COMMIT = re.compile(rf"{STATEMENT_START}(?:COMMIT|END)\b", re.IGNORECASE)
 _SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\w+)")
 
 REMEMBERED_CALLS = 1024
+CLOSED_S = 60
+"""How long a reported refusal forbids late writes. A timer that the step started may serve the process for ever."""
 
 _Pending: TypeAlias = "tuple[BaseException | None, Callable[[], bool]]"
 """The refusal that was known when some work began, and a test of whether that work goes on."""
@@ -65,21 +69,20 @@ class DatabaseWrites:
     Attributes:
         has_queried: A statement has read or tried to change the application's rows.
         may_have_missed: A request has ended after an import that came too late to watch every statement.
-        is_closed: An effect was reported as rejected, so the rest of its block may not write unless it knows that.
     """
 
     __slots__ = (
+        "_closed_until_s",
         "_counted",
         "_in_earlier_attempt",
         "_is_recording",
-        "_owner",
+        "_owners",
         "_refusal",
         "_threads",
         "_transactions",
         "_watched_count",
         "_writes",
         "has_queried",
-        "is_closed",
         "may_have_missed",
     )
 
@@ -90,42 +93,57 @@ class DatabaseWrites:
         self._threads: list[_Pending] = []
         self._counted, self._is_recording = 0, True
         self._refusal: BaseException | None = None
-        self._owner: object = None
+        self._owners: set[asyncio.Task[Any]] = set()
+        self._closed_until_s: float | None = None
         self._watched_count: int | None = None
-        self.has_queried = self.may_have_missed = self.is_closed = False
+        self.has_queried = self.may_have_missed = False
 
     @contextmanager
     def recording(self) -> Generator[None]:
         """Record the writes of the block, and of its tasks, threads and calls in thread pools."""
         _watch_loaded_orms()
         self._watched_count = len(_watched)
-        if _watched:
-            with suppress(RuntimeError):  # no loop
-                self._owner = asyncio.current_task()
+        self.add_owner()
         outer = _recorders.get()
         _recorders.set((*outer, self))
         try:
             yield
         finally:
-            self._is_recording, self._owner = False, None
+            self._is_recording, self._owners = False, set()
             _recorders.set(outer)  # A token would fail if the block ended in another task.
+
+    def add_owner(self) -> None:
+        """Do not wait for the current task after a refusal, because it waits for the request."""
+        if _watched and self._is_recording:
+            with suppress(RuntimeError):  # no loop
+                self._owners.update(filter(None, [asyncio.current_task()]))
 
     def seen_refusal(self) -> BaseException | None:
         """Return the latest refusal, if the calling code has seen it."""
         seen = (_refusal_of_task.get(), sys.exception(), getattr(_handed_over, "refusal", None))
-        return self._refusal if any(each is self._refusal for each in seen) else None
+        refusal = self._refusal
+        return refusal if refusal is not None and any(_holds(each, refusal) for each in seen) else None
 
     def begin(self, may_commit: Callable[[], bool]) -> None:
         """Announce a write, with a test of whether its statement or transaction is still open."""
-        if not self._is_recording:
-            return
         seen = self.seen_refusal()
-        self._transactions.append((seen, may_commit))  # first, so that a refusal sees the write or the write sees it
-        if self.is_closed and seen is None:
+        if self._is_recording:
+            self._transactions.append((seen, may_commit))  # first, so that a refusal sees this or this sees it
+        is_closed = self._closed_until_s is not None and time.monotonic() < self._closed_until_s
+        if is_closed and seen is None and not _started_work.in_started_thread.get():
             raise AmendsError(
-                "this task cannot write to the database, because its effect was refused and reported that it did "
+                "this task cannot write to the database, because its step was refused and reported that it did "
                 "nothing: await the write before or after send(), not beside it"
             )
+
+    def forbid_late_writes(self, forbid: bool = True) -> None:
+        """Fail the writes of work that `has_running_work` cannot find, unless it has seen the refusal."""
+        self._closed_until_s = time.monotonic() + CLOSED_S if forbid and self._refusal is not None else None
+
+    def allow(self) -> None:
+        """Let the writes so far stay, unless an earlier refusal has counted them."""
+        if self._refusal is None:
+            self._counted = 0
 
     def add_thread(self, is_running: Callable[[], bool]) -> None:
         """Record a thread, or a call in a thread pool."""
@@ -165,10 +183,8 @@ class DatabaseWrites:
         if self._refusal is None or not _watched:
             return False
         return self._is_beside_refusal(self._threads) or any(
-            task is not self._owner
-            and self in context.get(_recorders, ())
-            and context.get(_refusal_of_task) is not self._refusal
-            for task, context in _started_work.running_tasks()
+            self in context.get(_recorders, ()) and context.get(_refusal_of_task) is not self._refusal
+            for context in _started_work.task_contexts(set(self._owners))
         )
 
     @property
@@ -192,6 +208,13 @@ class DatabaseWrites:
     def committed(self) -> bool:
         """Whether a write that counts has been committed."""
         return self.executed and any(each.committed for each in self._writes[: self._counted])
+
+
+def _holds(error: BaseException | None, refusal: BaseException) -> bool:
+    """Return whether an exception is the refusal, was raised from it, or is a group that has it."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(_holds(each, refusal) for each in cast("BaseExceptionGroup[BaseException]", error).exceptions)
+    return error is not None and any(each is refusal for each in (error, error.__cause__, error.__context__))
 
 
 class EarlierAttempts:
@@ -270,12 +293,13 @@ def _follow_thread(is_running: Callable[[], bool]) -> Callable[[], AbstractConte
 
 @contextmanager
 def _in_thread(recorders: tuple[DatabaseWrites, ...], refusal: BaseException | None) -> Generator[None]:
+    outer = getattr(_handed_over, "refusal", None)
     token, _handed_over.refusal = _recorders.set(recorders), refusal
     try:
         yield
     finally:
         _recorders.reset(token)
-        _handed_over.refusal = None
+        _handed_over.refusal = outer
 
 
 def django_statement_text(sql: Any, connection: BaseDatabaseWrapper) -> str:
@@ -357,6 +381,7 @@ def _watch_sqlalchemy() -> None:
 
     event.listen(Engine, "before_cursor_execute", _before_sqlalchemy_statement)
     event.listen(Engine, "after_cursor_execute", _on_sqlalchemy_statement)
+    event.listen(Engine, "handle_error", _on_sqlalchemy_error)
     for name in ("commit", "commit_twophase"):
         event.listen(Engine, name, _on_sqlalchemy_commit)
     for name in ("rollback", "rollback_twophase"):
@@ -382,6 +407,15 @@ def _on_sqlalchemy_statement(connection: Connection, cursor: Any, sql: str, *_: 
         _uncommitted.setdefault(connection, []).append(write)
     if connection in _uncommitted and _has_committed(connection, sql):
         _on_sqlalchemy_commit(connection)
+
+
+def _on_sqlalchemy_error(context: ExceptionContext) -> None:
+    """A cancelled statement may go on in the driver's thread or on the server."""
+    connection, sql = context.connection, context.statement
+    is_cancelled = not isinstance(context.original_exception, Exception)
+    if is_cancelled and connection is not None and sql and _is_write(sql) and _has_committed(connection, sql):
+        for each in _recorders.get():
+            each.add(_Write(committed=True))
 
 
 def _has_committed(connection: Connection, sql: str) -> bool:

@@ -13,9 +13,9 @@ import site
 import socket
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from contextvars import Context, ContextVar
-from functools import wraps
+from functools import partial, wraps
 from multiprocessing.pool import ThreadPool
 from threading import Thread, current_thread
 from types import FrameType, MethodType
@@ -25,7 +25,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _OWN_PACKAGES = frozenset({"amends", "amends_coordinator"})
+_WAITS_FOR_TASK = asyncio.wait_for.__code__ if sys.version_info < (3, 12) else None
+"""This coroutine only waits for another task, which may be the one that asks."""
+_CALLBACKS = ("callback", "error_callback")
 _POOL_METHODS = ("apply_async", "imap", "imap_unordered", "map", "map_async", "starmap", "starmap_async")
+
+in_started_thread: ContextVar[bool] = ContextVar("amends_in_started_thread", default=False)
+"""The block started this thread. A library's worker goes on to serve other code."""
 
 _is_starting_pool: ContextVar[bool] = ContextVar("amends_is_starting_pool", default=False)
 _application_packages: set[str] = set()
@@ -41,6 +47,7 @@ class Follower(Protocol):
 
 def follow_threads(is_followed: Callable[[], object], follow: Follower) -> None:
     """From now on, call `follow` for each thread or pool call that starts while `is_followed()`. Call this once."""
+    # A type checker takes methods for constants.
     Thread.start = _following_start(Thread.start, is_followed, follow)  # type: ignore[method-assign,assignment]
     for pool, names in ((ThreadPoolExecutor, ("submit",)), (ThreadPool, _POOL_METHODS)):
         for name in names:
@@ -53,16 +60,15 @@ def note_application(frame: FrameType | None) -> None:
         _application_packages.add(_package(frame))
 
 
-def running_tasks() -> Iterator[tuple[asyncio.Task[Any], Context]]:
-    """Yield the other tasks of this thread's loop with their contexts, apart from those of amends."""
-    try:
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    except RuntimeError:  # no loop
-        return
-    for task in tasks:
+def task_contexts(owners: set[asyncio.Task[Any]]) -> Iterator[Context]:
+    """Yield the contexts of the other tasks on the owners' loops and on this thread's, apart from those of amends."""
+    tasks = {task for loop in {each.get_loop() for each in owners} for task in asyncio.all_tasks(loop)}
+    with suppress(RuntimeError):  # no loop
+        tasks = (tasks | asyncio.all_tasks()) - {asyncio.current_task()}
+    for task in tasks - owners:
         frame = getattr(task.get_coro(), "cr_frame", None)
-        if frame is None or _package(frame) not in _OWN_PACKAGES:
-            yield task, _context_of(task)
+        if frame is None or (_package(frame) not in _OWN_PACKAGES and frame.f_code is not _WAITS_FOR_TASK):
+            yield _context_of(task)
 
 
 def _context_of(task: asyncio.Task[Any]) -> Context:
@@ -82,13 +88,14 @@ def _following_start(
             def is_running() -> bool:
                 """A library's worker stays alive when it is idle."""
                 is_other = thread is not current_thread() and thread.is_alive()
-                return is_other and (is_application() or _runs_application(thread))
+                return is_other and (is_application() or (type(thread) is Thread and _runs_application(thread)))
 
             enclose = follow(is_running)
 
-            def enclosed(_: Thread) -> None:
+            def enclosed(_: Thread, /, *args: Any, **kwargs: Any) -> Any:
+                in_started_thread.set(True)
                 with enclose():
-                    run()
+                    return run(*args, **kwargs)
 
             thread.run = MethodType(enclosed, thread)  # type: ignore[method-assign]  # Sentry needs a method.
         start(thread)
@@ -105,26 +112,43 @@ def _following_submit(
             return submit(pool, *args, **kwargs)
         function = args[0] if args else kwargs.pop("func")
         result: Any = None
-        threads: set[Thread] = set()
+        threads: list[Thread] = []
 
         def is_running() -> bool:
             if function is socket.getaddrinfo or current_thread() in threads:
                 return False
-            return not result.done() if isinstance(result, Future) else not getattr(result, "ready", lambda: True)()
+            is_done = result.done() if isinstance(result, Future) else getattr(result, "ready", lambda: True)()
+            return bool(threads) or not is_done
 
-        def enclosed(*args: Any, **kwargs: Any) -> Any:
-            threads.add(current_thread())
-            with enclose():
-                return function(*args, **kwargs)
+        def enclosed(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            threads.append(current_thread())
+            try:
+                with enclose():
+                    return call(*args, **kwargs)
+            finally:
+                threads.remove(current_thread())
 
+        if isinstance(pool, ThreadPool):
+            kwargs |= {name: partial(enclosed, kwargs[name]) for name in _CALLBACKS if kwargs.get(name)}
         enclose, token = follow(is_running), _is_starting_pool.set(True)
         try:
-            result = submit(pool, enclosed, *args[1:], **kwargs)
+            result = submit(pool, partial(enclosed, function), *args[1:], **kwargs)
         finally:
             _is_starting_pool.reset(token)
+        if isinstance(pool, ThreadPoolExecutor):
+            _enclose_callbacks(result, enclosed)
         return result
 
     return following
+
+
+def _enclose_callbacks(future: Future[Any], enclosed: Callable[..., Any]) -> None:
+    add = future.add_done_callback
+
+    def add_done_callback(fn: Callable[[Future[Any]], object]) -> None:
+        add(partial(enclosed, fn))
+
+    vars(future)["add_done_callback"] = add_done_callback
 
 
 def _pickles_calls(pool: object) -> bool:

@@ -141,6 +141,7 @@ class _EffectScope:
 
     def __init__(self, effect: SagaEffect[Any]) -> None:
         self._effect, self.direction, self.key_uuid = effect, Direction.ACTION, effect.key_uuid
+        database_writes_of(effect).add_owner()
         with _lock:
             self.writes = _writes_of_effects.setdefault(effect, Writes(database_writes_of(effect)))
 
@@ -162,7 +163,10 @@ class _EffectScope:
         await self.writes.settle(self._effect.remaining.total_seconds(), blocking=blocking)
         if doubt := self.writes.doubt(refusal) or self.writes.close_effect(refusal):
             raise doubt
-        self._effect.reject(f"{refusal.reason}: {refusal}" if isinstance(refusal, Rejected) else str(refusal))
+        try:
+            raise refusal
+        except NotDone:  # The rejection has the refusal as its context.
+            self._effect.reject(f"{refusal.reason}: {refusal}" if isinstance(refusal, Rejected) else str(refusal))
 
 
 class _Call:
@@ -196,8 +200,8 @@ class _Call:
         finally:
             if self._write is not None:
                 self._write.state = self._state
-            if not self._options.get("ignore_database_writes"):
-                self._scope.writes.count_database_writes(refusal)
+            ignore = bool(self._options.get("ignore_database_writes"))
+            self._scope.writes.request_ended(refusal, ignore_database_writes=ignore)
         if isinstance(result, httpx.Response):
             return result
         if isinstance(result, NotDone):

@@ -13,7 +13,7 @@ from amends._database_writes import DatabaseWrites
 from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
 from amends.participant.errors import NotDone, Rejected
 
-MAX_SETTLE_S, SETTLE_POLL_S = 2.0, 0.02
+MAX_SETTLE_S, SETTLE_POLL_S = 10.0, 0.02
 """A refusal waits for the step's other tasks and threads, for at most half of the time left."""
 
 
@@ -76,9 +76,12 @@ class Writes:
             self._latest_by_key[write.key] = write
             self._writes.append(write)
 
-    def count_database_writes(self, refusal: NotDone | None) -> None:
+    def request_ended(self, refusal: NotDone | None, *, ignore_database_writes: bool) -> None:
         """Let the database writes so far contradict a refusal, once they are committed."""
-        self._database.count(refusal)
+        if not ignore_database_writes:
+            self._database.count(refusal)
+        elif refusal is not None:
+            self._database.allow()
 
     async def settle(self, remaining_s: float | None, *, blocking: bool) -> None:
         """See `RemoteWrites`."""
@@ -105,12 +108,17 @@ class Writes:
 
         An effect's rejection is reported before an open transaction ends, so its writes count too.
         """
-        self._database.is_closed = True  # first, so that a concurrent write either fails or is seen
         why = self._database_doubt(in_open_transactions=True)
-        self.closed = self._database.is_closed = why is None
+        self.closed = why is None
         return None if why is None else _unknown(refusal, why)
 
     def _database_doubt(self, *, in_open_transactions: bool) -> str | None:
+        self._database.forbid_late_writes()  # first, so that a concurrent write either fails or is seen
+        why = self._database_effect(in_open_transactions=in_open_transactions)
+        self._database.forbid_late_writes(why is None)
+        return why
+
+    def _database_effect(self, *, in_open_transactions: bool) -> str | None:
         database = self._database
         is_running = database.has_running_work  # first, because a thread may write just before it ends
         may_commit = database.may_commit and not self._in_barrier()
@@ -143,11 +151,13 @@ class Writes:
         is_promise = isinstance(error, Rejected) and error.sealed and not isinstance(error, HttpRejected)
         if not isinstance(error, NotDone) or is_promise:
             return error
+        if doubt := self.doubt(error):
+            return doubt
         if why := self._database_doubt(in_open_transactions=False):
             return _unknown(error, why)
         if isinstance(error, HttpRejected) and self._database.in_earlier_attempt:
             error.sealed = False  # The API's seal does not cover the database.
-        return self.doubt(error) or error
+        return error
 
 
 def _unknown(refusal: NotDone, why: str) -> HttpOutcomeUnknownError:

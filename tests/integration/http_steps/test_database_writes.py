@@ -6,10 +6,9 @@ import operator
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import Context, ContextVar
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from multiprocessing.pool import ThreadPool
 from types import SimpleNamespace
@@ -23,8 +22,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import amends.django
-from amends import Rejected, Service, StepRejected, TryLater, barrier
-from amends._database_writes import django_statement_text
+from amends import AmendsError, Rejected, Service, StepRejected, TryLater, barrier
+from amends._database_writes import DatabaseWrites, django_statement_text
 from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes, send
 from amends.testing import Rehearsal, run
 from tests.integration.http_steps.test_sagas import Stay
@@ -32,6 +31,7 @@ from tests.support.barrier.django_rig import django_rig_at
 from tests.support.barrier.fixtures import sqlite_url
 from tests.support.barrier.function_steps import Held, Seat, process
 from tests.support.barrier.stage import Step, rig_at
+from tests.support.waiting import eventually
 
 __all__ = ["sqlite_url"]
 
@@ -47,6 +47,20 @@ def request(status=402, client_class=httpx.Client, **options):
 @pytest.fixture
 def short_wait(monkeypatch):
     monkeypatch.setattr(_writes, "MAX_SETTLE_S", 0.05)
+
+
+@pytest.fixture
+def is_waiting(monkeypatch):
+    """An event that is set when a refusal finds that it must wait."""
+    event, has_running_work = threading.Event(), DatabaseWrites.has_running_work.fget
+
+    def observed(self):
+        if found := has_running_work(self):
+            event.set()
+        return found
+
+    monkeypatch.setattr(DatabaseWrites, "has_running_work", property(observed))
+    return event
 
 
 class DjangoOrm:
@@ -177,6 +191,12 @@ def ignored(orm):
     request(ignore_database_writes=True)
 
 
+def ignored_after_a_read(orm):
+    orm.execute()
+    request(200, read_only=True)
+    request(ignore_database_writes=True)
+
+
 def without_a_request(orm):
     orm.execute()
     raise Rejected("the handler's own promise")
@@ -195,6 +215,7 @@ def without_a_request(orm):
         (no_row_changes, REJECTED, 0),
         (logged_afterwards, REJECTED, 1),
         (ignored, REJECTED, 1),
+        (ignored_after_a_read, REJECTED, 1),
         (without_a_request, REJECTED, 1),
     ],
 )
@@ -235,6 +256,28 @@ async def in_multiprocessing_thread(work):
         pool.map(func=operator.call, iterable=[work])
 
 
+async def in_done_callback(work):
+    go_on = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(go_on.wait, 30).add_done_callback(lambda _: work())
+        go_on.set()
+
+
+async def in_pool_callback(work):
+    with Context().run(ThreadPool, 1) as pool:
+        pool.apply_async(int, callback=lambda _: work()).wait(30)
+
+
+async def in_thread_that_reruns(work):
+    class Retrying(threading.Thread):
+        def run(self, tries=1):
+            self.run(tries - 1) if tries else work()
+
+    thread = Retrying()
+    thread.start()
+    thread.join()
+
+
 @pytest.mark.parametrize(
     "in_thread",
     [
@@ -244,6 +287,9 @@ async def in_multiprocessing_thread(work):
         in_own_thread,
         in_pool_of_own_thread,
         in_multiprocessing_thread,
+        in_done_callback,
+        in_pool_callback,
+        in_thread_that_reruns,
     ],
 )
 async def test_async_action(orm, in_thread):
@@ -312,38 +358,43 @@ async def test_idle_worker_of_a_library_leaves_a_rejection(engine):
     assert answer.split()[0] == REJECTED
 
 
-async def in_task(work):
-    await asyncio.sleep(0.05)
-    await asyncio.to_thread(work)
-
-
-@pytest.mark.parametrize("in_background", [asyncio.to_thread, in_executor, in_task])
+@pytest.mark.parametrize("in_background", [asyncio.to_thread, in_executor, "task"])
 @pytest.mark.parametrize(("writes", "status"), [(True, UNKNOWN), (False, REJECTED)])
-async def test_refusal_waits_for_the_work_beside_it(monkeypatch, orm, engine, in_background, writes, status):
+async def test_refusal_waits_for_the_work_beside_it(is_waiting, orm, engine, in_background, writes, status):
     """`gather` leaves the sibling running when the request is refused. An earlier request changes nothing."""
-    monkeypatch.setattr(_writes, "MAX_SETTLE_S", 30)
-    was_refused = threading.Event()
 
     def work():
-        was_refused.wait(30)
-        time.sleep(0.02)
+        is_waiting.wait(30)
         orm.execute(INSERT if writes else "SELECT 1")
 
-    async def refused():
-        try:
-            await request(client_class=httpx.AsyncClient)
-        finally:
-            was_refused.set()
+    async def in_task(work):
+        await eventually(is_waiting.is_set, what="the refusal to wait")
+        await asyncio.to_thread(work)
 
     async def action():
         await request(200, httpx.AsyncClient, read_only=True)
         with suppress(TryLater):
             await request(429, httpx.AsyncClient)
-        await asyncio.gather(in_background(partial(closing, work)), refused())
+        sibling = (in_task if in_background == "task" else in_background)(partial(closing, work))
+        await asyncio.gather(sibling, request(client_class=httpx.AsyncClient))
 
     async with serve(action) as call:
         answer = await call("action")
     assert (answer.split()[0], count(engine)) == (status, writes)
+
+
+async def test_late_write_of_a_timer_fails_after_the_rejection(engine):
+    write, contexts = SqlAlchemyOrm(SimpleNamespace(sessions=None), engine).execute, []
+
+    def action():
+        contexts.append(copy_context())  # as `call_later` and anyio's workers do
+        request()
+
+    async with serve(action) as call:
+        assert (await call("action")).split()[0] == REJECTED
+    with pytest.raises(AmendsError, match="its step was refused"):
+        contexts[0].run(write)
+    assert count(engine) == 0
 
 
 async def test_worker_task_that_a_refused_step_started_goes_on_writing(short_wait, orm, engine):
@@ -376,6 +427,19 @@ async def test_handler_may_record_a_refusal_from_another_task(orm, engine, refus
         try:
             await refused()
         except HttpRejected:
+            await asyncio.to_thread(closing, orm.execute)
+            raise
+
+    async with serve(action) as call:
+        assert ((await call("action")).split()[0], count(engine)) == (REJECTED, 1)
+
+
+async def test_handler_may_record_a_refusal_from_a_task_group(orm, engine):
+    async def action():
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(request(client_class=httpx.AsyncClient))
+        except* HttpRejected:
             await asyncio.to_thread(closing, orm.execute)
             raise
 
@@ -562,7 +626,7 @@ def test_no_import_order_hides_a_write_on_an_open_connection_of_another_thread(o
 
 @pytest.mark.parametrize("is_beside", [False, True])
 @pytest.mark.parametrize(("writes", "error"), [(True, HttpOutcomeUnknownError), (False, StepRejected)])
-def test_effect_of_a_client_is_undone(engine, writes, error, is_beside):
+def test_effect_of_a_client_is_undone(is_waiting, engine, writes, error, is_beside):
     service = Service("notes.Effects")
 
     @service.step
@@ -571,7 +635,8 @@ def test_effect_of_a_client_is_undone(engine, writes, error, is_beside):
             connection.execute(text("DELETE FROM notes"))
 
     async def write():
-        await asyncio.sleep(1)
+        if is_beside:
+            await eventually(is_waiting.is_set, what="the refusal to wait")
         with engine.begin() as connection:
             connection.execute(text(INSERT if writes else "SELECT 1"))
 
@@ -581,7 +646,8 @@ def test_effect_of_a_client_is_undone(engine, writes, error, is_beside):
             saga.effect("pay", compensation=erase(Stay()), by_key=True) as effect,
         ):
             if is_beside:
-                await asyncio.gather(write(), request(client_class=httpx.AsyncClient, effect=effect))
+                refused = asyncio.wait_for(request(client_class=httpx.AsyncClient, effect=effect), 5)
+                await asyncio.gather(write(), refused)
             await write()
             await request(client_class=httpx.AsyncClient, effect=effect)
 
