@@ -45,11 +45,23 @@ class Follower(Protocol):
         ...
 
 
+class CustomPool(ThreadPoolExecutor):
+    """The base class of a pool with threads of its own, whose calls are followed like those of a standard pool."""
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """See `concurrent.futures.Executor`."""
+        return self.enqueue(partial(fn, *args, **kwargs))
+
+    def enqueue(self, job: Callable[[], object]) -> Future[Any]:
+        """Run a job in one of the pool's threads."""
+        raise NotImplementedError
+
+
 def follow_threads(is_followed: Callable[[], object], follow: Follower) -> None:
     """From now on, call `follow` for each thread or pool call that starts while `is_followed()`. Call this once."""
     # A type checker takes methods for constants.
     Thread.start = _following_start(Thread.start, is_followed, follow)  # type: ignore[method-assign,assignment]
-    for pool, names in ((ThreadPoolExecutor, ("submit",)), (ThreadPool, _POOL_METHODS)):
+    for pool, names in ((ThreadPoolExecutor, ("submit",)), (CustomPool, ("submit",)), (ThreadPool, _POOL_METHODS)):
         for name in names:
             setattr(pool, name, _following_submit(getattr(pool, name), is_followed, follow))
 

@@ -659,3 +659,21 @@ def test_effect_of_a_client_is_undone(is_waiting, engine, writes, error, is_besi
 
     ended = run(main)
     assert (ended.state, count(engine)) == (ended.STATE_COMPENSATED, 0)
+
+
+def test_default_executor_of_a_virtual_loop_is_followed(engine):
+    def write():
+        with engine.begin() as connection:
+            connection.execute(text(INSERT))
+
+    async def action():
+        await in_executor(write)
+        await request(client_class=httpx.AsyncClient)
+
+    async def main():
+        await in_executor(int)  # The step does not start the pool's thread.
+        await asyncio.get_running_loop().turn()
+        async with serve(action) as call:
+            return await call("action")
+
+    assert run(main).split()[0] == UNKNOWN

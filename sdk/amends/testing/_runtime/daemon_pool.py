@@ -8,26 +8,23 @@ from __future__ import annotations
 
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
+from amends._started_work import CustomPool
 from amends.testing._runtime.external_work import waits_for_lock
 from amends.testing._runtime.stacks import thread_frames
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 LONGEST_SHUTDOWN_S = 10.0
 
 
-class DaemonPool(ThreadPoolExecutor):
-    """Runs jobs in daemon threads. It uses nothing of its base class, which asyncio demands of a default executor."""
+class DaemonPool(CustomPool):
+    """Runs jobs in daemon threads. It is a `ThreadPoolExecutor` only because asyncio demands that of its default."""
 
     def __init__(self, max_workers: int, thread_name_prefix: str) -> None:
         self._limit, self._prefix = max_workers, thread_name_prefix
@@ -37,13 +34,13 @@ class DaemonPool(ThreadPoolExecutor):
         self._closed = False
         self._workers: list[threading.Thread] = []
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """See `concurrent.futures.Executor`."""
-        future: Future[T] = Future()
+    def enqueue(self, job: Callable[[], object]) -> Future[Any]:
+        """See `CustomPool`."""
+        future: Future[Any] = Future()
         with self._lock:
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            self._jobs.put((future, partial(fn, *args, **kwargs)))
+            self._jobs.put((future, job))
             if not self._idle.acquire(blocking=False) and len(self._workers) < self._limit:
                 name = f"{self._prefix}_{len(self._workers)}"
                 self._workers.append(threading.Thread(target=self._worker, name=name, daemon=True))
