@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.db import connections, transaction
 from psycopg.sql import SQL, Identifier
 from sqlalchemy import create_engine, text
@@ -234,7 +235,8 @@ def closing(work):
     try:
         work()
     finally:
-        connections.close_all()
+        if settings.configured:
+            connections.close_all()
 
 
 async def in_own_thread(work):
