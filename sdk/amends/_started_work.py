@@ -13,7 +13,7 @@ import site
 import socket
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import partial, wraps
 from multiprocessing.pool import ThreadPool
@@ -22,7 +22,7 @@ from types import FrameType, MethodType
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Generator, Iterator
 
 _OWN_PACKAGES = frozenset({"amends", "amends_coordinator"})
 _WAITS_FOR_TASK = asyncio.wait_for.__code__ if sys.version_info < (3, 12) else None
@@ -179,10 +179,27 @@ def _caller_test(frame: FrameType | None) -> Callable[[], bool]:
 
 
 def _runs_application(thread: Thread) -> bool:
-    frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    while frame is not None and not _is_application(_package(frame), frame.f_code.co_filename):
-        frame = frame.f_back
+    with without_gc():
+        frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        while frame is not None and not _is_application(_package(frame), frame.f_code.co_filename):
+            frame = frame.f_back
     return frame is not None
+
+
+@contextmanager
+def without_gc() -> Generator[None]:
+    """Keep a running thread's stack safe to read.
+
+    On Python 3.11, creating a frame object can start a collection. A finalizer may then release the GIL, and the other
+    thread frees the frame that is being read.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _is_application(package: str, path: str) -> bool:
