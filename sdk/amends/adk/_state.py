@@ -77,7 +77,9 @@ def _held(agents: Iterable[object]) -> list[BaseAgent]:
             parts = [each for name, each in value if name != "parent_agent"]
         else:
             parts = [each for _, each in _parts(value)]
-        values += (each for each in parts if isinstance(each, BaseAgent | list | dict) and id(each) not in seen)
+        values += (
+            each for each in parts if id(each) not in seen and issubclass(each.__class__, BaseAgent | list | dict)
+        )
         seen.update(map(id, parts))
     return [each for each in values if isinstance(each, BaseAgent)]
 
