@@ -315,20 +315,7 @@ def _attempt(attempt: Attempt) -> saga_pb2.Attempt:
 
 
 def _dead_letter(stored: StoredSaga, letter: DeadLetter) -> saga_pb2.DeadLetter:
-    saga = stored.saga
-    intent = None
-    if letter.step is not None and letter.direction is not None:
-        intent = saga.intent(letter.step, letter.direction)
-    return found_letter_message(
-        FoundLetter(
-            saga_id=saga.id,
-            definition_name=saga.plan.name,
-            letter=letter,
-            method="" if intent is None else intent.method,
-            last_code="" if intent is None else intent.last_code,
-            participant="" if intent is None else intent.participant,
-        )
-    )
+    return found_letter_message(FoundLetter.of(stored.saga, letter))
 
 
 def found_letter_message(found: FoundLetter) -> saga_pb2.DeadLetter:

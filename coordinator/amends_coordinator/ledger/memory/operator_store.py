@@ -183,22 +183,8 @@ class MemoryOperatorStore(MemoryAccess):
         for record in self.store.records.values():
             saga = record.stored.saga
             if wanted.saga_id in (None, saga.id):
-                found = (_found(saga, letter) for letter in saga.dead_letters)
+                found = (FoundLetter.of(saga, letter) for letter in saga.dead_letters)
                 yield from (each for each in found if _is_wanted(each, wanted))
-
-
-def _found(saga: Saga, letter: DeadLetter) -> FoundLetter:
-    intent = None
-    if letter.step is not None and letter.direction is not None:
-        intent = saga.intent(letter.step, letter.direction)
-    return FoundLetter(
-        saga_id=saga.id,
-        definition_name=saga.plan.name,
-        letter=letter,
-        method="" if intent is None else intent.method,
-        last_code="" if intent is None else intent.last_code,
-        participant="" if intent is None else intent.participant,
-    )
 
 
 def _is_wanted(found: FoundLetter, wanted: LetterFilter) -> bool:

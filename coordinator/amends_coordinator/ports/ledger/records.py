@@ -320,6 +320,21 @@ class FoundLetter:
     last_code: str
     participant: str = ""
 
+    @classmethod
+    def of(cls, saga: Saga, letter: DeadLetter) -> FoundLetter:
+        """Describe a dead letter of a loaded saga."""
+        intent = None
+        if letter.step is not None and letter.direction is not None:
+            intent = saga.intent(letter.step, letter.direction)
+        return cls(
+            saga_id=saga.id,
+            definition_name=saga.plan.name,
+            letter=letter,
+            method="" if intent is None else intent.method,
+            last_code="" if intent is None else intent.last_code,
+            participant="" if intent is None else intent.participant,
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterGroup:
