@@ -6,13 +6,15 @@ import asyncio
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass
+from datetime import timedelta
 
 import httpx
 import pytest
 
-from amends import Committed, Guarantee, Saga, Service, current_step
+from amends import Committed, Guarantee, Retry, Saga, Service, TryLater, current_step
 from amends.http import send
 from amends.testing import FaultMatrix
+from amends.testing._matrix import case_runner
 
 pytestmark = pytest.mark.slow
 
@@ -81,6 +83,30 @@ def test_only_the_bug_fails(correct, bug, case):
     assert passed.met
     assert passed.consistent, passed.told()
     assert [finding.startswith("World.check: AssertionError") for finding in failed.findings] == [True]
+
+
+@pytest.mark.parametrize(("lease_s", "expires"), [(1, True), (3_600, False)])
+def test_handler_may_wait_for_a_lease_on_the_real_clock(monkeypatch, lease_s, expires):
+    if not expires:
+        monkeypatch.setattr(case_runner, "REAL_WAITS_S", (0.01,))
+    monkeypatch.setattr(case_runner, "_waited_in_vain", set())
+    sites, leases = Service("registrar.Sites", guarantee=Guarantee.KEY), []
+
+    @sites.step
+    async def register(site: Site) -> None:
+        leases.append(time.monotonic() + lease_s)
+
+    @register.compensate
+    async def release(site: Site, _: None) -> None:
+        if time.monotonic() < leases[-1]:
+            raise TryLater("the domain is locked")
+
+    launch = Saga("launch", input=Site)
+    launch.step("register", register(launch.input), compensation_retry=Retry(total_timeout=timedelta(seconds=30)))
+    matrix = FaultMatrix(launch, input=Site("a.example"), world=lambda: nullcontext(Registrar(sites)))
+    result = matrix.run("launch/register/action/abort-during")
+    assert result.consistent == expires, result.told()
+    assert ("never ends" in result.told()) != expires
 
 
 def test_action_gets_no_404(correct):

@@ -14,6 +14,7 @@ The runner uses only the public API and `Environment`, so a case can run on virt
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
@@ -58,6 +59,12 @@ ENDED = frozenset({saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATE
 
 OPERATOR_ROUNDS = 3
 """How many times open dead letters are retried, with faults lifted, before the case fails."""
+
+REAL_WAITS_S = (0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
+"""Real seconds before each further round, while a handler says to try later. Its lease may be on the real clock."""
+
+_waited_in_vain: set[tuple[str, str]] = set()
+"""The sagas and steps that those waits did not help. Their other cases fail without waiting."""
 
 REAL_CLOCK_HINT = "\nIf the handler waits for a lease or cache to expire, make its fake read the event loop's time()."
 
@@ -252,13 +259,27 @@ class CaseRunner:
                 return saga
             if not letters:
                 return self._give_up(saga, "although it has no open dead letter")
-            if self._operator_rounds == OPERATOR_ROUNDS:
-                return self._give_up(saga, f"although its dead letters were retried {OPERATOR_ROUNDS} times")
+            if self._operator_rounds >= OPERATOR_ROUNDS and not await self._wait_for_expiry():
+                return self._give_up(saga, f"although its dead letters were retried {self._operator_rounds} times")
             self._operator_rounds += 1
             self.script.lift()
             settled = [await self._settle(letter) for letter in letters]
             if not any(settled):
                 return self._give_up(saga, "and no retry helps")
+
+    async def _wait_for_expiry(self) -> bool:
+        """Let real time pass if the last reply was `TryLater`. Return whether another round is worth a try."""
+        last = next((call for call in reversed(self.script.calls) if call.replies), None)
+        if last is None or last.replies[-1] != "NOT_SENT":
+            return False
+        step, waits_s = (self._matrix.saga.name, last.step), REAL_WAITS_S[self._operator_rounds - OPERATOR_ROUNDS :]
+        if not waits_s:
+            _waited_in_vain.add(step)
+        if step in _waited_in_vain:
+            return False
+        for _ in range(round(waits_s[0] / REAL_WAITS_S[0])):  # A longer job would pass for a service.
+            await asyncio.to_thread(time.sleep, REAL_WAITS_S[0])
+        return True
 
     async def _settle(self, letter: saga_pb2.DeadLetter) -> bool:
         """Retry or resolve a dead letter. Return whether the command was accepted."""
@@ -309,7 +330,7 @@ class CaseRunner:
             return saga
         letters = "; ".join(letter_text(letter) for letter in _open(saga))
         self._end = f"{state}, {letters}" if letters else state
-        hint = REAL_CLOCK_HINT if self._operator_rounds == OPERATOR_ROUNDS else ""
+        hint = REAL_CLOCK_HINT if self._operator_rounds >= OPERATOR_ROUNDS else ""
         self.add_finding(f"L1: the saga is {state} and never ends, {why}" + (f": {letters}" if letters else "") + hint)
         return None
 
