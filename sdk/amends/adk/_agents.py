@@ -11,6 +11,7 @@ from google.adk.events import Event, EventActions
 from google.genai import types
 
 from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
+from amends.adk._calls import unfinished_call
 from amends.adk._history import RESTORED, descendants
 from amends.adk._own_steps import judge_skipped, record_steps
 from amends.adk._past_events import Skipped, wrap_run_async
@@ -176,7 +177,8 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
         calls = _calls_of(run, [agent])
         if any(each.is_open for each in calls):
             return
-        if reason := _unfinished_call(run, agent, calls) or (skipped_stage(run) if is_outermost else ""):
+        reason = _unfinished_call(run, agent, calls, is_outermost=is_outermost)
+        if reason := reason or (skipped_stage(run) if is_outermost else ""):
             await run.fail(reason)
             return
         finished = [*finished, agent.name]
@@ -207,19 +209,15 @@ def _calls_of(run: Run, agents: Sequence[BaseAgent]) -> list[ToolCall]:
     return [each for each in run.history.calls() if each.owner not in others]
 
 
-def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall]) -> str:
-    # A custom agent has caught the exception. ADK then drops the results of the calls beside it too.
-    handled = {
-        each.event.id for each in calls if (each.event.author, each.call.id) in run.raised and not each.responded
-    }
-    # A sub-agent that has failed may have succeeded in a retry.
-    retried = {each.branch for each in run.history.events() if each.error_code}
-    for each in calls:
-        is_done = each.responded or (each.caller and each.event.branch in retried)
-        has_model = isinstance(agent.find_agent(each.owner) or run.adopted.get(each.owner), LlmAgent)
-        if has_model and each.event.id not in handled and (each.blocked or not is_done):
-            return f"{each.event.author} ended before its call of {each.call.name} had a result"
-    return ""
+def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall], *, is_outermost: bool) -> str:
+    """Check the calls of models. Beside a nested sequence, other agents may still be running."""
+    outside = {each.name: each for each in run.started.values()} | run.adopted
+
+    def is_due(owner: str) -> bool:
+        found = agent.find_agent(owner) or (outside.get(owner) if is_outermost else None)
+        return isinstance(found, LlmAgent)
+
+    return unfinished_call(run.history.events(), [each for each in calls if is_due(each.owner)], run.raised)
 
 
 def _intercept(run: Run, event: Event) -> bool:

@@ -186,8 +186,9 @@ def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
 
 
 def _respond(candidates: list[ToolCall], response: types.FunctionResponse, event: Event, calls: list[ToolCall]) -> None:
-    if event.author == USER:
-        waiting = [each for each in candidates if each.is_question and each.answer is None] or candidates
+    if event.author == USER:  # The user answers only questions. A node reports a task's result under this name too.
+        asked = [each for each in candidates if each.is_question or event.node_info.path]
+        waiting = [each for each in asked if each.is_question and each.answer is None] or asked
         if waiting and not response.will_continue:
             waiting[-1].responded = True
             waiting[-1].answer = waiting[-1].answer or response

@@ -16,6 +16,7 @@ from google.adk.tools.agent_tool import AgentTool
 from google.genai import types
 from pydantic import TypeAdapter
 
+from amends.adk._calls import unfinished_delegated_call
 from amends.adk._history import (
     ANSWER,
     CREDENTIAL,
@@ -123,7 +124,7 @@ class Watcher(BasePlugin):
         is_cut = turn.streaming or (callback_context.session is run.ctx.session and _has_lost_response(turn))
         if isinstance(agent, LlmAgent) and is_cut and not run.live:
             await run.fail(_incomplete(agent.name))
-        if is_direct and (reason := _unfinished(run, turn)):
+        if reason := _unfinished(run, turn) if is_direct else _node_error(run, turn):
             await run.fail(reason)
         if is_direct and _exit_loop(run, agent, callback_context):
             callback_context.state[LOOP_EXIT] = True  # Without a state change, ADK emits no event.
@@ -530,16 +531,16 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
     """Return why the agents that a tool ran have failed. ADK gives their errors to the model as ordinary results."""
     delegate, events = DELEGATE.get(), _events_under(context)
     reason = _last_error([*(delegate.events if delegate else []), *events])
-    if reason := reason or next(filter(None, (observe(run, each) for each in events)), ""):
+    turns = delegate.turns if delegate else []
+    nodes = [] if events else [each for each in turns if _is_node(each, context)]  # from `Context.run_node`
+    if reason := reason or next(filter(None, (observe(run, each) for each in events or _events_of(nodes))), ""):
         return reason
     if _mode(tool) and isinstance(result, str) and result.startswith("Error running sub-agent: "):
         return _node_failure(run, tool.name, result.partition(": ")[2])
     # An ordinary tool can hide the events of an agent that it runs in its own invocation.
-    turns = delegate.turns if delegate else []
-    known = (
-        each for each in turns if isinstance(tool, AgentTool) or each.context.invocation_id != context.invocation_id
-    )
-    if reason := _ended_by(run, known):
+    elsewhere = [each for each in turns if each.context.invocation_id != context.invocation_id]
+    reason = _ended_by(run, turns if isinstance(tool, AgentTool) else [*elsewhere, *nodes])
+    if reason := reason or unfinished_delegated_call(run, elsewhere):
         return reason
     is_outermost = context.session is run.ctx.session and not run.is_decided
     return _abandoned(run, tool, delegate) if delegate and is_outermost else ""
@@ -548,6 +549,24 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
 def _events_under(context: Context) -> list[Event]:
     events = (each for each in context.session.events if each.invocation_id == context.invocation_id)
     return [each for each in events if is_under_call(each, context.function_call_id)]
+
+
+def _is_node(turn: Turn, caller: Context) -> bool:
+    """Return whether a turn ran in a node below its caller. Its events then go straight to the session."""
+    return turn.context.invocation_id == caller.invocation_id and turn.context.node_path != caller.node_path
+
+
+def _events_of(turns: Sequence[Turn]) -> list[Event]:
+    """Return the events of turns that ran in the nodes of one invocation."""
+    own = {(each.context.invocation_id, each.context.node_path, each.agent.name) for each in turns}
+    events = turns[0].context.session.events if turns else []
+    return [each for each in events if (each.invocation_id, each.node_info.path, each.author) in own]
+
+
+def _node_error(run: Run, turn: Turn) -> str:
+    """Return the error with which a model has ended its turn in a node. `Context.run_node` only returns None."""
+    is_node = turn.context.session is run.ctx.session and isinstance(turn.agent, LlmAgent)
+    return _last_error(_events_of([turn])) if is_node else ""
 
 
 def _last_error(events: Sequence[Event]) -> str:
