@@ -111,6 +111,9 @@ nav:
       - reference/telemetry.md
       - reference/participant-protocol.md
       - reference/barrier-protocol.md
+      - reference/fault-matrix.md
+      - reference/adk.md
+      - reference/langgraph.md
       - reference/edge-cases.md
       - reference/older-releases.md
   - Internals:

@@ -1,4 +1,4 @@
-"""The named faults of a matrix. The table in docs/guides/testing.md is generated from them."""
+"""The named faults of a matrix. The table in docs/reference/fault-matrix.md is generated from them."""
 
 from __future__ import annotations
 
