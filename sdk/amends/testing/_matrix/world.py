@@ -36,10 +36,10 @@ class Participants(Protocol):
 class World(Participants, Protocol):
     """The participants of a saga and the checks on their final state."""
 
-    async def check(self, end: End) -> None:
+    def check(self, end: End) -> Awaitable[object] | bool | None:
         """Raise, for example with `assert`, if the participants' state is wrong for this result.
 
-        Called once, after all activity has stopped. It must not modify state.
+        Called once, after all activity has stopped. It may be async, and must not modify state. False fails too.
         """
         ...
 
@@ -47,10 +47,10 @@ class World(Participants, Protocol):
 class ConcurrentWorld(Participants, Protocol):
     """The participants of sagas that run at once, and the checks on their final state."""
 
-    async def check_all(self, ends: Sequence[End]) -> None:
+    def check_all(self, ends: Sequence[End]) -> Awaitable[object] | bool | None:
         """Raise, for example with `assert`, if the participants' state is wrong for these results.
 
-        Called once, after all activity has stopped, with the results in the order of the inputs.
+        Called once, after all activity has stopped, with the results in the order of the inputs. See `World.check`.
         """
         ...
 
