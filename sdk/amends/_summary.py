@@ -13,6 +13,7 @@ from fnmatch import fnmatchcase
 from hashlib import blake2b
 from typing import TYPE_CHECKING, TypeVar
 
+from amends._inputs import clean
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ class Summary:
 
 def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
     """Summarize a saga. The steps that match a pattern in `expand` are shown in full; "*" matches all."""
-    expanded = frozenset(each.step for each in saga.intents if matches(each.step, expand))
+    expanded = selected_steps(saga, expand)
     rows: list[Intent | Fold] = list(saga.intents)
     if len(rows) > WHOLE_INTENTS:
         rows = _folded(saga, expanded, detailed=True)
@@ -108,7 +109,11 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
     for letter in reversed(saga.dead_letters):
         key, is_open = (letter.step, letter.direction), not letter.HasField("close_time")
         newer[key] += 1
-        if matches(letter.step, expand) or (key not in folded and (is_open or newer[key] <= LETTERS_PER_CALL)):
+        if (
+            letter.step in expanded
+            or _matches(letter.step, expand)
+            or (key not in folded and (is_open or newer[key] <= LETTERS_PER_CALL))
+        ):
             letters.append(letter)
         else:
             others[is_open, letter.reason] += 1
@@ -122,7 +127,20 @@ def excerpt(saga: Saga, intents: Sequence[Intent]) -> Summary:
     return Summary(tuple(intents), letters, steps if len(steps) == 1 else frozenset())
 
 
-def matches(step: str, patterns: Iterable[str]) -> bool:
+def selected_steps(saga: Saga, patterns: Iterable[str]) -> frozenset[str]:
+    """Return the called steps that match a pattern, or lie in a range such as a fold's "first..last"."""
+    steps = list(dict.fromkeys(each.step for each in saga.intents))
+    found: set[str] = set()
+    for pattern in map(clean, patterns):
+        first, _, last = pattern.partition("..")
+        if first in steps and last in steps:
+            start, end = sorted((steps.index(first), steps.index(last)))
+            found.update(steps[start : end + 1])
+        found.update(each for each in steps if _matches(each, [pattern]))
+    return frozenset(found)
+
+
+def _matches(step: str, patterns: Iterable[str]) -> bool:
     """Return whether a shell-style pattern matches the step, or the fan-out that it is an item of."""
     return any(fnmatchcase(step, each) or step.partition(".")[0] == each for each in patterns)
 

@@ -24,6 +24,7 @@ MAX_DURATION_S = 36_500 * 86_400
 NONE = "-"
 """The filter value that selects dead letters without the field."""
 
+_WHOLE_SECOND = re.compile(r"\d\d:\d\d:\d\d(?![.,\d])")
 _STATUS_CODES = {key: code.name for code in grpc.StatusCode for key in (code.name.replace("_", ""), str(code.value[0]))}
 
 
@@ -63,6 +64,8 @@ def saga_filters(  # noqa: PLR0913 - one argument per filter
     ):
         if text:
             field.FromDatetime(read_instant(option, text, now))
+            if option.endswith("until") and _WHOLE_SECOND.search(text):
+                field.nanos = 999_999_000  # Times are printed without their fraction.
     if stalled_for:
         request.stalled_for.FromTimedelta(read_duration("--stalled-for", stalled_for))
     return request
@@ -93,6 +96,7 @@ def _read_filter(text: str) -> str:
     if text.startswith('"'):
         with suppress(ValueError):
             return str(json.loads(text)).encode().decode()  # protobuf cannot encode a lone surrogate
+    text = clean(text)
     return "" if text == NONE else text
 
 

@@ -83,6 +83,8 @@ def read_payload(argument: str, option: str) -> Json:
             raise CommandError(str(error), 'Write \'{"field": "value"}\', or @FILE to read a file.') from error
     if not (name := clean(argument[1:])):
         raise CommandError(f"Invalid {option}: the file name after @ is empty.")
+    if name == "-" and not sys.stdin:
+        raise CommandError(f"Cannot read {option} from standard input, because it is closed.")
     try:
         data = sys.stdin.buffer.read() if name == "-" else Path(expand_home(name)).read_bytes()
     except OSError as error:

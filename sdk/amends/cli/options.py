@@ -59,7 +59,7 @@ def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
     owed: Annotated[bool, typer.Option("--owed", help="With compensations left to run.")] = False,
     participant: Annotated[str, typer.Option(metavar="NAME", help="With a step that this participant serves.")] = "",
     since: Annotated[str, typer.Option(metavar="TIME", help="Started at or after TIME: 2h (ago), 2026-11-30.")] = "",
-    until: Annotated[str, typer.Option(metavar="TIME", help="Started at or before TIME.")] = "",
+    until: Annotated[str, typer.Option(metavar="TIME", help="Started at or before TIME. A date means its start.")] = "",
     updated_since: Annotated[str, typer.Option(metavar="TIME", help="Last updated at or after TIME.")] = "",
     updated_until: Annotated[str, typer.Option(metavar="TIME", help="Last updated at or before TIME.")] = "",
     stalled_for: Annotated[str, typer.Option(metavar="DURATION", help="No progress for this long: 5m, 1h30m.")] = "",
@@ -84,7 +84,9 @@ def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
 AllCalls = Annotated[bool, typer.Option("--all", help="Show every call and attempt instead of a summary.")]
 Steps = Annotated[
     list[str] | None,
-    typer.Option("--step", metavar="NAME", help="Show this step or fan-out in full. Takes * and ?. Repeatable."),
+    typer.Option(
+        "--step", metavar="NAME", help="Show this step, fan-out or FIRST..LAST in full. Takes * and ?. Repeatable."
+    ),
 ]
 TraceUrl = Annotated[
     str, typer.Option(envvar=TRACE_URL, metavar="URL", callback=trimmed, help="Link to traces. {trace_id} is replaced.")

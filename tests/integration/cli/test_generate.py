@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
 from pathlib import Path
@@ -61,6 +62,18 @@ def test_protos_saved_on_windows(protos: Path, runner: CliRunner, monkeypatch: p
     assert r"C:\\users" in Path("my code/bakery/v1/bakery_pb2_grpc.py").read_text("utf-8")
     (protos / "cake.proto").write_text('syntax = "proto3";\nmessage {', "utf-16")
     assert "bakery/v1/cake.proto:2:" in runner.invoke(app, command).stderr
+
+
+@pytest.mark.slow
+def test_quotes_in_a_comment_and_a_colon_in_the_folder(protos: Path, runner: CliRunner) -> None:
+    comment = 'Like """this""" or "that"'
+    (protos / "bakery.proto").write_text(SERVICE.replace("  rpc Eat", f"  // {comment}\n  rpc Eat"), "utf-8")
+    Path("protos").rename("backup 10:30")
+    done = runner.invoke(app, ["generate", "bakery/v1/bakery.proto", "-I", "backup 10:30", "--out=out"])
+    assert done.exit_code == 0, done.stderr
+    module = ast.parse(Path("out/bakery/v1/bakery_pb2_grpc.py").read_text("utf-8"))
+    functions = [each for each in ast.walk(module) if isinstance(each, ast.FunctionDef)]
+    assert comment in [(ast.get_docstring(each) or "").strip() for each in functions]
 
 
 @pytest.mark.parametrize(

@@ -188,6 +188,9 @@ async def test_cli_creates_a_token_that_works_without_a_restart(secured):
 
     assert "Set AMENDS_TOKEN" in (await amends("whoami")).stderr
     assert "needs `definitions`" in (await amends("token", "create", "ci", "--role", "initiator")).stderr
+    create = ["token", "create", "cron", "--role", "viewer"]
+    assert "is empty" in (await amends(*create, "--saga-ids", "")).stderr
+    assert "never expires" in (await amends(*create, "--expires-in", "")).stderr
     file = secured.folder / "token"
     file.write_text((await amends("token", "create", "ci", "--role", "viewer", "--expires-in", "1d")).stdout)
     assert (await amends("--token-file", str(file), "whoami")).stdout == "ci: viewer\n"

@@ -15,7 +15,7 @@ def compile_protos(syntax='syntax = "proto3";', **sources):
     with tempfile.TemporaryDirectory() as folder:
         for name, text in sources.items():
             Path(folder, f"{name}.proto").write_text(f"{syntax} {text}")
-        flags = [*include_flags([Path(folder)]), f"-I{Path(protoc.__file__).parent / '_proto'}"]
+        flags = [*include_flags([Path(folder).resolve()]), f"-I{Path(protoc.__file__).parent / '_proto'}"]
         return _protoc(folder, *flags, *(f"{name}.proto" for name in sources))
 
 

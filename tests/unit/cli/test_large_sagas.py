@@ -99,3 +99,10 @@ def test_long_id_leaves_the_other_columns_on_screen(monkeypatch, is_live):
     assert [row.index("COMMITTED") for row in rows] == [lines[0].index("STATE")] * 2
     assert all(len(row) <= 100 for row in rows)
     assert "xx42  " in rows[0] if is_live else lines[1] == LONG_ID
+
+
+@pytest.mark.parametrize("form", ["{}", " '{}' "])
+def test_printed_name_of_a_fold_expands_it(form):
+    saga = Saga(intents=[call(f"reserve_{n}") for n in range(40)])
+    (fold,) = summarize(saga).folds
+    assert summarize(saga, [form.format(fold.name)]).expanded == {each.step for each in fold.intents}

@@ -7,7 +7,8 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 from amends._operator.errors import CommandError
-from amends._operator.filters import as_filter, letter_filters, read_duration, read_instant
+from amends._operator.filters import as_filter, letter_filters, read_duration, read_instant, saga_filters
+from amends._operator.payloads import read_payload
 from amends.cli.commands.participant import read_headers
 
 NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)
@@ -82,6 +83,22 @@ def test_printed_filter_selects_its_reason(reason: str) -> None:
 )
 def test_status_codes(text: str) -> None:
     assert letter_filters({"last_status_code": text}, [], "--cause").last_status_code == "DEADLINE_EXCEEDED"
+
+
+@pytest.mark.parametrize(("time", "nanos"), [("10:00:00Z", 999_999_000), ("10:00:00.5Z", 500_000_000), ("10:00", 0)])
+def test_until_includes_the_whole_printed_second(time, nanos):
+    request = saga_filters(**dict.fromkeys(("until", "updated_until"), f"2026-03-04 {time}"))
+    assert request.latest_create_time.nanos == request.latest_update_time.nanos == nanos
+
+
+def test_letter_filter_may_keep_its_single_quotes():
+    assert letter_filters({"definition_name": "'order'"}, (), "--cause").definition_name == "order"
+
+
+def test_closed_standard_input_gets_a_sentence(monkeypatch):
+    monkeypatch.setattr("sys.stdin", None)
+    with pytest.raises(CommandError, match="it is closed"):
+        read_payload("@-", "--input")
 
 
 def test_headers_accept_curl_syntax_and_reject_conflicts():

@@ -21,7 +21,7 @@ from amends._inputs import clean
 from amends._operator.errors import CommandError
 from amends._operator.filters import saga_filters
 from amends._operator.payloads import SagaEncoder
-from amends._summary import Summary, excerpt, matches, summarize
+from amends._summary import Summary, excerpt, selected_steps, summarize
 from amends._timeline import Timeline, timeline
 from amends.errors import CoordinatorError, InvalidRequestError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
@@ -119,7 +119,8 @@ def _shown_calls(visit: Visit, saga: Saga) -> tuple[Summary, CallPage | None]:
     if not (offset.isdecimal() and len(offset) < 10):
         raise CommandError("The offset must be a whole number.")
     fold = next((each for each in summary.folds if each.id == show), None)
-    intents = [each for each in saga.intents if matches(each.step, [show])] if fold is None else fold.intents
+    steps = selected_steps(saga, [show])
+    intents = [each for each in saga.intents if each.step in steps] if fold is None else fold.intents
     start = min(int(offset), max(0, len(intents) - 1))
     page = intents[start : start + CALLS_PER_PAGE]
     return excerpt(saga, page), CallPage(start, start + len(page), len(intents), max(0, start - CALLS_PER_PAGE))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
 import shutil
 import subprocess
@@ -28,6 +29,11 @@ from amends.v1.annotations_pb2 import StepOptions
 
 PLUGINS = ("protoc-gen-mypy", "protoc-gen-mypy_grpc")
 EXTRA = 'run pip install ".[cli]" in a checkout of amends'
+COPIED_COMMENT = re.compile(
+    r'(?P<head>:\n(?P<indent> +)""")(?!Missing associated documentation|Constructor\.\n)(?P<text>.*?)'
+    r'(?P<tail>\n(?P=indent)"""\n(?=\n| +context\.))',
+    re.DOTALL,
+)
 MODULE_IMPORT = re.compile(r"^(?:from (?P<source>[\w.]+) )?import (?P<names>(?P<first>\w*).*)$", re.MULTILINE)
 
 
@@ -140,13 +146,18 @@ def _require_package_name(name: str) -> None:
 
 
 def _escape_docstrings(module: Path) -> None:
-    """gRPC's plugin copies comments into docstrings unescaped, so a Windows path in one breaks the module."""
+    """gRPC's plugin copies comments into docstrings unescaped, so a Windows path or quotes in one break the module."""
+
+    def escape(found: re.Match[str]) -> str:
+        text = found["text"].replace("\\", "\\\\").replace('"""', '\\"\\"\\"')
+        return f"{found['head']}{text}{found['tail']}"
+
     text = module.read_text("utf-8")
     try:
         with warnings.catch_warnings(action="error"):
             ast.parse(text)
     except SyntaxError:
-        module.write_text(text.replace("\\", "\\\\"), "utf-8")
+        module.write_text(COPIED_COMMENT.sub(escape, text), "utf-8")
 
 
 def _relocate_imports(module: Path, staging: Path, out: Path) -> None:
@@ -176,7 +187,7 @@ def _relocate_imports(module: Path, staging: Path, out: Path) -> None:
 
 def include_flags(includes: Sequence[Path]) -> list[str]:
     """Return protoc's -I flags: amends' protos, the user's folders, then googleapis-common-protos."""
-    flags = [f"-I{include_directory()}", *(f"-I{folder.resolve()}" for folder in includes)]
+    flags = [f"-I{include_directory()}", *(f"-I{folder}" for folder in includes)]
     spec = find_spec("google.api.annotations_pb2")
     if spec is not None and spec.origin is not None:
         google = Path(spec.origin).parents[1]
@@ -228,7 +239,13 @@ def run_protoc(flags: Sequence[str], names: Sequence[str], includes: Sequence[Pa
             copy.write_bytes(source)
             command.append(f"-I{name}={copy}")
             originals[str(copy)] = str(file)
-        command += [*include_flags(includes), *flags, *names]
+        folders = [each.resolve() for each in includes]
+        for number, folder in enumerate(folders):
+            if os.pathsep in str(folder) and os.name == "posix":  # protoc would split the path there
+                folders[number] = Path(scratch, f"folder-{number}")
+                folders[number].symlink_to(folder)
+                originals[str(folders[number])] = str(folder)
+        command += [*include_flags(folders), *flags, *names]
         done = subprocess.run(
             command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="backslashreplace"
         )

@@ -12,7 +12,7 @@ from amends._formats import cut
 from amends._operator.errors import CommandError
 from amends._operator.filters import read_labels
 from amends._operator.payloads import SagaEncoder, pack_payload, read_payload
-from amends._summary import matches
+from amends._summary import selected_steps
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import (
@@ -129,9 +129,7 @@ def get(
             if as_json:
                 typer.echo(await SagaEncoder(api).encode(saga, indent=2))
                 return
-            if unknown := [
-                name for name in steps or () if not any(matches(each.step, [name]) for each in saga.intents)
-            ]:
+            if unknown := [name for name in steps or () if not selected_steps(saga, [name])]:
                 raise CommandError(f"Invalid --step: saga {saga_id} has no calls of {cut(', '.join(unknown))}.")
             console().print(SagaDetail(saga, display))
 

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from amends._formats import escape
+from amends._operator.errors import USAGE, CommandError
 from amends._operator.filters import read_duration
 from amends.cli.commands.node import coordinator_extra
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call
@@ -43,7 +44,10 @@ def create(  # noqa: PLR0913 - one option for each grant
     """
     with coordinator_extra():
         from amends_coordinator.auth.principals import create_token
+    if saga_ids and not _split(saga_ids):
+        raise CommandError("Invalid --saga-ids: the value is empty.", exit_code=USAGE)
     now, roles = datetime.now(UTC).replace(microsecond=0), [each.lower() for each in _split(role)]
+    expires = now + read_duration("--expires-in", expires_in) if expires_in else None
     token = create_token(
         auth_file,
         name=name,
@@ -53,9 +57,10 @@ def create(  # noqa: PLR0913 - one option for each grant
         saga_ids=_split(saga_ids),
         participants=_split(participants) or ([name] if "participant" in roles else []),
         serves=_split(serves),
-        expires=now + read_duration("--expires-in", expires_in) if expires_in else None,
+        expires=expires,
     )
-    typer.echo(f"Added {name} to {auth_file}. The token cannot be shown again.", err=True)
+    expiry = "never expires" if expires is None else f"expires at {expires:%Y-%m-%d %H:%M:%S}Z"
+    typer.echo(f"Added {name} to {auth_file}. The token cannot be shown again. It {expiry}.", err=True)
     typer.echo(token)
 
 

@@ -51,7 +51,7 @@ class ResultReceived:
     answer: Answer | None
 
     def __str__(self) -> str:
-        return f"heard   {self.site} {_format_answer(self.answer, 'default')}"
+        return f"heard   {self.site} {_format_answer(self.answer, 'nothing')}"
 
 
 @dataclass(frozen=True, slots=True)
