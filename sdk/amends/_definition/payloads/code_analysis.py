@@ -28,6 +28,8 @@ from uuid import UUID
 
 from google.protobuf.message import Message
 
+from amends._definition.payloads.source_outline import outline_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
@@ -193,21 +195,32 @@ def may_read(method: object, owner: type, fields: Collection[str], seen: tuple[o
 
 
 def digest_of(function: object, owner: type) -> bytes:
-    """Digest the names, operators and constants of a validator, but not its messages."""
+    """Digest the code of a validator and the constants that it names, but not its messages.
+
+    A reader with another digest runs its validators again, so the digest must not depend on the Python version.
+    """
     parts: set[str] = set()
     for each in _reachable(function, (owner,), set()):
         steps = list(_instructions(each.__code__))
-        constants = [step.argval for step in steps if step.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP")]
-        constants = [value for value in constants if not (isinstance(value, str) and " " in value)]
-        operators = [(step.opname, step.arg) for step in steps if step.opname in ("BINARY_OP", "CONTAINS_OP", "IS_OP")]
-        branches = [step.opname.rpartition("_IF_")[2] for step in steps if "_IF_" in step.opname]
+        names = {step.argval for step in steps if step.opcode in dis.hasname} | set(each.__code__.co_freevars)
         rebound = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
-        for name in sorted(_names(steps) - rebound):
+        constants: list[tuple[str, str]] = []
+        for name in sorted(names - rebound):
             value = _lookup(each, name) or inspect.getattr_static(owner, name, None)
             is_log = issubclass(value.__class__, (list, dict, set)) and not name.isupper()
-            constants.append(None if is_log else value)
-        parts |= _names(steps) | {repr((operators, branches, [_stable_text(value) for value in constants]))}
+            if not is_log and (text := _stable_text(value)):
+                constants.append((name, text))
+        parts.add(repr((outline_of(each) or _bytecode_outline(steps), constants)))
     return hashlib.sha256(repr(sorted(parts)).encode()).digest()
+
+
+def _bytecode_outline(steps: list[dis.Instruction]) -> str:
+    """Describe a function that has no source. The result differs between Python versions."""
+    constants = [step.argval for step in steps if step.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP")]
+    texts = [_stable_text(value) for value in constants if not (isinstance(value, str) and " " in value)]
+    operators = [(step.opname, step.arg) for step in steps if step.opname in ("BINARY_OP", "CONTAINS_OP", "IS_OP")]
+    branches = [step.opname.rpartition("_IF_")[2] for step in steps if "_IF_" in step.opname]
+    return repr((sorted(_names(steps)), operators, branches, texts))
 
 
 def only_checks(validator: object, kinds: Collection[type] = ()) -> bool:
