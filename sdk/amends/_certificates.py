@@ -142,12 +142,19 @@ def _load_problem(cert_file: str | Path, key_file: str | Path) -> str:
 def _pem_path(file: str | Path) -> Generator[str | Path]:
     """Yield a path to the content that gRPC gets. OpenSSL reads only files, and a copy of a key must stay in memory."""
     content = Path(file).read_bytes()
-    if as_pem(content) == content or not hasattr(os, "memfd_create"):
+    if as_pem(content) == content:
         yield file
-        return
-    with os.fdopen(os.memfd_create("pem"), "wb", buffering=0) as copy:
-        copy.write(as_pem(content))
-        yield f"/proc/self/fd/{copy.fileno()}"
+    elif hasattr(os, "memfd_create"):
+        with os.fdopen(os.memfd_create("pem"), "wb", buffering=0) as copy:
+            copy.write(as_pem(content))
+            yield f"/proc/self/fd/{copy.fileno()}"
+    else:  # macOS and conda's builds of Python lack that function.
+        reading, writing = os.pipe()
+        with os.fdopen(reading, "rb"):
+            with os.fdopen(writing, "wb", buffering=0) as copy:
+                os.set_blocking(writing, False)  # A pipe holds 64 KiB, which is far more than a chain needs.
+                copy.write(as_pem(content))
+            yield f"/dev/fd/{reading}"
 
 
 def _no_password() -> str:
