@@ -13,8 +13,10 @@ import pytest
 from msgspec.structs import replace
 from sqlalchemy import Connection, event
 
+from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import encode, handover, schema
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.sqlite import direct
@@ -77,6 +79,9 @@ async def test_multi_row_updates_never_scan(tmp_path, analysed_rows):
     await asyncio.gather(*(ledger.start(new(full(f"order-{number}"))) for number in range(analysed_rows)))
     await ledger.close()
     query(path, "ANALYZE")
+    restarted = SqlLedger(dialect(path))
+    await restarted.open(NodeId("node-2"), plans=plan_of)
+    await restarted.close()
     for table, key in (("saga", ("id",)), ("intent", encode.INTENT_KEY)):
         for count in (2, direct.MAX_ROWS):
             statement = direct._update_text(table, ("state",), key, count).replace("?", "'x'")

@@ -183,6 +183,7 @@ class SqliteDialect:
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute("PRAGMA temp_store = MEMORY")  # Multi-row statements would spill their undo log to a file.
         connection.execute("PRAGMA cache_size = -16384")
+        _drop_one_row_statistics(connection)
 
     def _prepare_reader(self, connection: sqlite3.Connection, record: object) -> None:
         self._prepare(connection)
@@ -194,6 +195,15 @@ class SqliteDialect:
         connection.isolation_level = None  # Disables the driver's implicit transactions.
         connection.execute(f"PRAGMA busy_timeout = {self._busy_timeout_ms}")
         connection.execute("PRAGMA foreign_keys = ON")
+
+
+def _drop_one_row_statistics(connection: sqlite3.Connection) -> None:
+    """Undo an ANALYZE of a table with one row. SQLite 3.54 would scan that table for each multi-row update."""
+    rows = "FROM sqlite_stat1 WHERE tbl IN ('saga', 'intent') AND CAST(stat AS INTEGER) <= 1"
+    has_statistics = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_stat1'").fetchall()
+    if has_statistics and connection.execute(f"SELECT 1 {rows}").fetchall():
+        connection.execute(f"DELETE {rows}")
+        connection.execute("ANALYZE sqlite_master")  # This only reloads the statistics.
 
 
 class FileLock:
