@@ -34,3 +34,8 @@ class PlainErrors(TyperGroup):
         except CommandError as error:
             typer.echo(str(error), err=True)
             raise typer.Exit(error.exit_code) from error
+        except Exception as error:
+            # Older typer releases put an unexpected argument into their usage error as it is.
+            if hasattr(error, "format_message") and isinstance(message := vars(error).get("message"), str):
+                vars(error)["message"] = "\n".join(map(escape, message.split("\n")))
+            raise
