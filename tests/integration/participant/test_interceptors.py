@@ -120,7 +120,13 @@ class AddingTenant(grpc.aio.ServerInterceptor):
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> Handler | None:
         metadata = grpc.aio.Metadata(*handler_call_details.invocation_metadata, ("x-tenant", "a"), ("x-tenant", "b"))
-        return await continuation(Rewritten(handler_call_details.method, metadata))  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # gRPC looks at its two fields only
+        details: Any = Rewritten(handler_call_details.method, metadata)
+        try:
+            return await continuation(details)
+        except TypeError as error:  # Newer releases of gRPC accept only their own class, with a tuple.
+            if "_HandlerCallDetails" not in str(error):
+                raise
+            return await continuation(type(handler_call_details)(details.method, tuple(metadata)))
 
 
 @asynccontextmanager

@@ -137,7 +137,7 @@ async def faulty_server(site, fault):
     """Yield the address of a server with a TLS fault."""
     issued = {
         "unknown CA": lambda: trustme.CA().issue_cert("127.0.0.1"),
-        "not valid for the name 127.0.0.1": lambda: site.authority.issue_cert("other.test"),
+        "certificate is not valid for": lambda: site.authority.issue_cert("other.test"),
         "has expired": lambda: site.authority.issue_cert("127.0.0.1", not_after=datetime(2020, 1, 1)),  # noqa: DTZ001 - trustme takes naive times
     }.get(fault, lambda: site.authority.issue_cert("127.0.0.1"))()
     pair, server = (issued.private_key_pem.bytes(), issued.cert_chain_pems[0].bytes()), grpc.aio.server()
@@ -157,7 +157,7 @@ async def faulty_server(site, fault):
     "fault",
     [
         "unknown CA",
-        "not valid for the name 127.0.0.1",
+        "certificate is not valid for",
         "has expired",
         "answered in plaintext",
         "client certificate",
