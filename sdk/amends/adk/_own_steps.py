@@ -129,6 +129,7 @@ def step_requested(run: Run, name: str) -> None:
     trusts_model = not (needs_claim or is_kept or any(map(run.restarts.is_on_the_way, turns)))
     is_refused = needs_claim and not is_kept
     reason = reruns.judge(turns, name, is_refused=is_refused, trusts_model=trusts_model) if is_new else ""
+    reason = reason or (run.repeated_turn() if is_new else "")
     reruns.trust_progress(turns if has_effect else ())
     if not call_of(name) and (delegate := DELEGATE.get()) and delegate.is_confirmed:
         reason = reason or reruns.check_approved(turns, name)

@@ -71,6 +71,8 @@ class Turn:
     """See `SUPPLIED`."""
     remarks: list[str] = field(default_factory=list[str])
     """The ids of its events that have only text."""
+    is_repeat: bool = False
+    """Whether ADK has started it again after its end."""
     ended: bool = False
 
 
@@ -192,6 +194,12 @@ class Run:
 
     def turn_of(self, context: Context) -> Turn | None:
         return self.turns.get((context.invocation_id, context.branch, context.agent_name))
+
+    def repeated_turn(self) -> str:
+        """Return a reason to refuse a new step, if ADK is running a finished turn again."""
+        names = (each.agent.name for each in self.turns.values() if each.is_repeat and not each.ended)
+        advice = "make it a sub-agent of the sequence or of a SequentialAgent"
+        return next((f"ADK started {name} again after it had finished: {advice}" for name in names), "")
 
     def delegate_of(self, session: Session) -> Delegate | None:
         return None if session is self.ctx.session else DELEGATE.get()

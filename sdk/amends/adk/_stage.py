@@ -186,6 +186,8 @@ class SagaStage(BaseAgent):
     def _check_replay(self, run: Run, ctx: InvocationContext, request: Request) -> None:
         """Refuse to send a recorded request in place of another item's."""
         note_replay(run, request)
+        if run.is_decided and (reason := run.repeated_turn()):
+            raise AmendsError(reason)
         if run.is_decided or request.delegated or not run.restarts.custom_callers(self.name):
             return
         step = run.steps.step_of(request)

@@ -17,6 +17,7 @@ from google.genai import types
 from pydantic import TypeAdapter
 
 from amends.adk._calls import unfinished_delegated_call
+from amends.adk._finished import is_finished
 from amends.adk._history import (
     ANSWER,
     CREDENTIAL,
@@ -328,6 +329,7 @@ async def _add_turn(run: Run, turn: Turn) -> None:
     if previous and previous.ended and _has_lost_response(previous):  # A queued partial event would go to the new turn.
         await run.fail(_incomplete(turn.agent.name))
     run.started[id(turn.agent)] = turn.agent
+    turn.is_repeat = is_finished(run, turn)
     _note_plan(run, turn, "")
     run.turns[turn.context.invocation_id, turn.context.branch, turn.agent.name] = turn
     if delegate := DELEGATE.get():
@@ -504,8 +506,8 @@ def _unreported_output(agent: BaseAgent, context: Context) -> dict[str, Any] | N
     results = [
         one.response or {} for each in events for one in each.get_function_responses() if one.name == "finish_task"
     ]
-    is_finished = calls and len(results) == len(calls) and "error" not in results[-1]
-    if not is_finished or any(each.output is not None for each in events):
+    is_complete = calls and len(results) == len(calls) and "error" not in results[-1]
+    if not is_complete or any(each.output is not None for each in events):
         return None
     arguments, schema = calls[-1].args or {}, getattr(agent, "output_schema", None)
     is_object = schema is None or TypeAdapter[Any](schema).json_schema().get("type") == "object"

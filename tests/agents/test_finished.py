@@ -1,0 +1,74 @@
+"""A finished turn that ADK starts again does not have its effect twice."""
+
+import pytest
+from google.adk.agents import LoopAgent, SequentialAgent
+from google.adk.workflow import RetryConfig, Workflow
+
+from tests.agents.chat import agent, effects, rehearsed
+from tests.agents.test_calls import as_node
+from tests.agents.test_replays import in_turn
+from tests.agents.test_restarts import buying
+from tests.agents.test_rollbacks import in_workflow
+from tests.agents.test_stages import COMMITTED
+
+pytestmark = pytest.mark.slow
+REFUSED = "ADK started tea again after it had finished: make it a sub-agent of the sequence or of a SequentialAgent"
+ROLLED_BACK = (("compensated", REFUSED), ["tea", "undo tea"])
+TRANSFER = ("transfer_to_agent", {"agent_name": "tea"})
+
+
+def after_tea(event):
+    return event.author == "tea"
+
+
+@pytest.mark.parametrize("kind", ["sequential", "workflow"])
+@rehearsed
+async def test_stage_in_the_node_of_a_tool_does_not_run_again_after_a_crash(chat, kind):
+    stages = [buying("tea"), buying("cup")]
+    if kind == "workflow":
+        helper, expected = Workflow(name="helper", edges=[("START", *stages)]), (COMMITTED, ["tea", "cup"])
+    else:
+        helper, expected = SequentialAgent(name="helper", sub_agents=stages), ROLLED_BACK
+    await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True, kill=after_tea)
+    assert (await chat.resume(), effects) == expected
+
+
+@rehearsed
+async def test_stage_in_a_retried_node_does_not_run_again(chat):
+    agents, retry = [buying("tea"), agent("failing", ("crash", {}))], RetryConfig(max_attempts=2, initial_delay=0.1)
+    helper = SequentialAgent(name="helper", sub_agents=agents, retry_config=retry)
+    assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper)))), effects) == ROLLED_BACK
+
+
+@rehearsed
+async def test_stage_in_a_node_is_not_sent_again_after_the_outcome(chat):
+    helper = SequentialAgent(name="helper", sub_agents=[buying("tea"), buying("cup")])
+    await chat.start(
+        in_workflow(chat.sequence(agent("first"), after_commit=[as_node(chat, helper)])), True, kill=after_tea
+    )
+    assert (await chat.resume(), effects) == (COMMITTED, ["tea"])
+    assert REFUSED in chat.state["saga_after_error"]
+
+
+@rehearsed
+async def test_loop_in_a_node_runs_its_stage_in_each_iteration(chat):
+    helper = LoopAgent(name="helper", sub_agents=[buying("tea")], max_iterations=2)
+    assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True), effects) == (
+        COMMITTED,
+        ["tea"] * 2,
+    )
+
+
+@rehearsed
+async def test_target_of_a_transfer_does_not_run_again_after_a_crash(chat):
+    await chat.start(chat.sequence(in_turn(agent("boss", TRANSFER, sub_agents=[buying("tea")]))), True, kill=after_tea)
+    assert (await chat.resume(), effects) == ROLLED_BACK
+
+
+@pytest.mark.parametrize("place", [lambda sequence: sequence, in_workflow])
+@rehearsed
+async def test_new_transfer_after_a_resume_runs_its_target_again(chat, place):
+    boss = agent("boss", TRANSFER, TRANSFER, sub_agents=[buying("tea")])
+    root = place(chat.sequence(LoopAgent(name="loop", sub_agents=[boss], max_iterations=2)))
+    await chat.start(root, True, kill=lambda event: event.author == "boss" and event.actions.end_of_agent)
+    assert (await chat.resume(), effects) == (COMMITTED, ["tea"] * 2)
