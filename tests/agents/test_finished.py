@@ -4,7 +4,9 @@ import pytest
 from google.adk.agents import LoopAgent, SequentialAgent
 from google.adk.workflow import RetryConfig, Workflow
 
-from tests.agents.chat import agent, effects, rehearsed
+from amends.adk import saga_tool
+from amends.adk._history import text_of
+from tests.agents.chat import agent, effects, rehearsed, work
 from tests.agents.test_calls import as_node
 from tests.agents.test_replays import in_turn
 from tests.agents.test_restarts import buying
@@ -72,3 +74,14 @@ async def test_new_transfer_after_a_resume_runs_its_target_again(chat, place):
     root = place(chat.sequence(LoopAgent(name="loop", sub_agents=[boss], max_iterations=2)))
     await chat.start(root, True, kill=lambda event: event.author == "boss" and event.actions.end_of_agent)
     assert (await chat.resume(), effects) == (COMMITTED, ["tea"] * 2)
+
+
+@pytest.mark.parametrize("again", ["tea", "cup"])
+@rehearsed
+async def test_model_that_is_asked_again_after_its_answer_does_not_repeat_an_effect(chat, again):
+    buyer = agent("buyer", "tea", tool=saga_tool(work, repeatable=True))
+    await chat.start(chat.sequence(buyer), True, kill=text_of)
+    buyer.model.calls.append(("work", {"name": again}))
+    status, reason = await chat.resume()
+    expected = ("compensated", ["tea", "undo tea"], True) if again == "tea" else ("committed", ["tea", "cup"], False)
+    assert (status, effects, "ADK asked buyer again after its answer" in reason) == expected
