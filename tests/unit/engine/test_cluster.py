@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
 from functools import wraps
 
@@ -109,6 +109,28 @@ async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
         await first.running
     assert first.participants.sides("s") == ["a/action#1"]
     assert second.participants.sides("s") == ["a/action#2", "b/action#1"]
+
+
+@in_cluster
+async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
+    first, second = await cluster.add(takes(100)), await cluster.add()
+    await start(first)
+    await asyncio.sleep(0.5)
+
+    async def load_at_exit(saga_id):
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        loads.append(saga_id)
+        return await second.ledger.load(saga_id)
+
+    loads, first.ledger.load, first.ledger.is_down = [], load_at_exit, True
+    first.engine.nudge("s")
+    await asyncio.sleep(2 * LEASE_S)
+    first.ledger.is_down = False
+    with pytest.raises(NodeFencedError):
+        await first.running
+    await cluster.aclose()
+    assert (loads, first.telemetry.failures) == (["s"], [])
 
 
 @pytest.mark.timeline

@@ -481,7 +481,8 @@ class Driver:
         if error is None:
             return
         if self._running is None or self._failure is not None:
-            if not isinstance(error, NodeFencedError):  # the node reports that once, for all its sagas
+            # The node reports its fencing once, for all its sagas. Their takeover is no fault either.
+            if not isinstance(error, NodeFencedError | SagaLostError):
                 self._context.telemetry.driver_failed(self._saga.id, error)
             return
         self._failure = error
