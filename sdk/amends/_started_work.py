@@ -12,6 +12,7 @@ import inspect
 import site
 import socket
 import sys
+from abc import ABC, abstractmethod
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar
@@ -45,16 +46,16 @@ class Follower(Protocol):
         ...
 
 
-class CustomPool(ThreadPoolExecutor):
+class CustomPool(ThreadPoolExecutor, ABC):
     """The base class of a pool with threads of its own, whose calls are followed like those of a standard pool."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """See `concurrent.futures.Executor`."""
         return self.enqueue(partial(fn, *args, **kwargs))
 
+    @abstractmethod
     def enqueue(self, job: Callable[[], object]) -> Future[Any]:
         """Run a job in one of the pool's threads."""
-        raise NotImplementedError
 
 
 def follow_threads(is_followed: Callable[[], object], follow: Follower) -> None:
