@@ -19,7 +19,7 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connections, transaction
 from psycopg.sql import SQL, Identifier
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import amends.django
@@ -53,15 +53,15 @@ def short_wait(monkeypatch):
 @pytest.fixture
 def is_waiting(monkeypatch):
     """An event that is set when a refusal finds that it must wait."""
-    event, has_running_work = threading.Event(), DatabaseWrites.has_running_work.fget
+    waiting, has_running_work = threading.Event(), DatabaseWrites.has_running_work.fget
 
     def observed(self):
         if found := has_running_work(self):
-            event.set()
+            waiting.set()
         return found
 
     monkeypatch.setattr(DatabaseWrites, "has_running_work", property(observed))
-    return event
+    return waiting
 
 
 class DjangoOrm:
@@ -574,6 +574,26 @@ async def test_savepoint_decides_about_its_writes(engine, keeps, status):
 
     async with serve(action) as call:
         assert ((await call("action")).split()[0], count(engine)) == (status, keeps)
+
+
+async def test_cancelled_statement_may_have_committed(engine):
+    """An async driver goes on with a statement whose task was cancelled."""
+    other = create_engine(engine.url, isolation_level="AUTOCOMMIT")
+
+    @event.listens_for(other, "do_execute")
+    def cancel_afterwards(cursor, sql, *_):
+        cursor.execute(sql)
+        raise asyncio.CancelledError
+
+    def action():
+        with suppress(asyncio.CancelledError), other.connect() as connection:
+            connection.execute(text(INSERT))
+        request()
+
+    async with serve(action) as call:
+        answer = await call("action")
+    other.dispose()
+    assert (answer.split()[0], count(engine)) == (UNKNOWN, 1)
 
 
 async def test_commit_statement_is_a_commit(engine):
