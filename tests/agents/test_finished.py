@@ -2,10 +2,12 @@
 
 import pytest
 from google.adk.agents import LoopAgent, SequentialAgent
+from google.adk.tools import AgentTool, LongRunningFunctionTool
 from google.adk.workflow import RetryConfig, Workflow
 
 from amends.adk import saga_tool
 from amends.adk._history import text_of
+from tests.agents.apps import pending
 from tests.agents.chat import agent, effects, rehearsed, work
 from tests.agents.test_calls import as_node
 from tests.agents.test_replays import in_turn
@@ -84,4 +86,62 @@ async def test_model_that_is_asked_again_after_its_answer_does_not_repeat_an_eff
     buyer.model.calls.append(("work", {"name": again}))
     status, reason = await chat.resume()
     expected = ("compensated", ["tea", "undo tea"], True) if again == "tea" else ("committed", ["tea", "cup"], False)
-    assert (status, effects, "ADK asked buyer again after its answer" in reason) == expected
+    assert (status, effects, "again after its answer, and buyer repeats" in reason) == expected
+
+
+def buying_again(way):
+    """Return a model that buys tea, its call, and the model that makes the call."""
+    tool, call = saga_tool(work, repeatable=True), ("work", {"name": "tea"})
+    if way == "agent_tool":
+        tool, call = AgentTool(buying("tea")), ("tea", {"request": "buy"})
+    return agent("buyer", call, *[("sign", {})] * (way == "approval"), tool=tool), call
+
+
+@pytest.mark.parametrize(
+    ("way", "resumable"), [("agent_tool", True), ("approval", True), ("agent_tool", False), ("tool", False)]
+)
+@rehearsed
+async def test_effect_before_an_answer_is_not_repeated(chat, way, resumable):
+    buyer, call = buying_again(way)
+    await chat.start(chat.sequence(buyer), resumable, kill=text_of)
+    if way == "approval":
+        await chat.answer(0, kill=text_of)
+    buyer.model.calls.append(call)
+    status, reason = await chat.send(*["go"] * (not resumable), invocation_id=chat.events[0].invocation_id)
+    assert (status, [each for each in effects if each != "sign"]) == ("compensated", ["tea", "undo tea"])
+    assert "repeats the request of step" in reason
+
+
+@rehearsed
+async def test_text_that_only_waits_for_an_answer_does_not_forbid_a_second_effect(chat):
+    buyer = agent("buyer", "tea", ("pending", {"name": "cup"}), tool=saga_tool(work, repeatable=True))
+    buyer.tools.append(LongRunningFunctionTool(pending))
+    await chat.start(chat.sequence(buyer), True)
+    assert any(map(text_of, chat.events))
+    buyer.model.calls.append(("work", {"name": "tea"}))
+    assert (await chat.answer(0), effects) == (COMMITTED, ["tea", "tea"])
+
+
+@pytest.mark.parametrize("author", ["buyer", "boss"])
+@rehearsed
+async def test_single_turn_agent_does_not_repeat_an_effect_after_its_end(chat, author):
+    buyer = agent("buyer", "tea", tool=saga_tool(work, repeatable=True), mode="single_turn")
+    boss = agent("boss", call := ("buyer", {"request": "buy"}), sub_agents=[buyer])
+
+    def is_last(event):
+        return event.author == author and (event.actions.end_of_agent if author == "buyer" else text_of(event))
+
+    await chat.start(in_workflow(chat.sequence(boss)), True, kill=is_last)
+    buyer.model.calls.append(("work", {"name": "tea"}))
+    boss.model.calls += [call] * (author == "boss")
+    assert ((await chat.resume())[0], effects) == ("compensated", ["tea", "undo tea"])
+
+
+@rehearsed
+async def test_model_after_the_commit_does_not_send_again_after_its_answer(chat):
+    mailer, call = buying_again("agent_tool")
+    root = chat.sequence(buying("cup"), after_commit=[mailer])
+    await chat.start(root, True, kill=text_of)
+    mailer.model.calls.append(call)
+    assert (await chat.resume(), effects) == (COMMITTED, ["cup", "tea"])
+    assert chat.state["saga_after_error"] == "ADK asked buyer again after its answer, and it repeats tea"

@@ -2,24 +2,28 @@
 
 ADK keeps no progress inside a node, so a resume or a retry starts the node's agents from the top. It also continues an
 interrupted transfer by starting the target, even one that has ended, and asks a model again if a crash came between its
-answer and its end.
+answer and its end. In an app that is not resumable, a retry starts every agent again.
 """
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from google.adk.agents.llm_agent import LlmAgent
 
-from amends.adk._history import REMARKS, STEP, text_of
+from amends.adk._history import REMARKS, STEP, USER, is_within, text_of, tool_calls
 from amends.adk._resume import TRANSFER
+from amends.adk._run import DELEGATE
 from amends.adk._steps import call_digest, call_of
+from amends.errors import AmendsError
 
 if TYPE_CHECKING:
     from google.adk.agents.context import Context
     from google.adk.events import Event
 
     from amends.adk._run import Run, Turn
+    from amends.adk._steps import Request
 
 
 def is_finished(run: Run, turn: Turn) -> bool:
@@ -32,20 +36,47 @@ def is_finished(run: Run, turn: Turn) -> bool:
     return is_target and _has_ended_every_transfer(run, turn.agent.name)
 
 
-def answered_steps(run: Run, context: Context) -> list[str]:
-    """Return the steps that a model had called in its current turn before it gave its answer in an earlier run."""
-    calls, remarks, has_answered = set[str](), set[str](), False
-    own = (each for each in run.history.events() if (each.author, each.branch) == (context.agent_name, context.branch))
-    for event in reversed(list(own) if run.ctx.is_resumable and context.session is run.ctx.session else []):
-        if event.actions.end_of_agent:
-            break
-        if event.long_running_tool_ids:  # Its text may only have said that it waits.
-            return []
-        remarks.update((event.custom_metadata or {}).get(REMARKS, ()))
-        is_answer = bool(text_of(event)) and not event.get_function_calls() and event.id not in remarks
-        has_answered |= is_answer and event.id in run.restarts.loaded
-        calls |= {call_digest(event.id, each.id) for each in event.get_function_calls() if has_answered}
-    return [name for name in run.steps.inherited if call_of(name) in calls]
+def answered_events(run: Run, context: Context) -> list[Event]:
+    """Return the events of a model's current turn that came before its answer in an earlier run."""
+    name, turn = context.agent_name, run.turn_of(context)
+    is_task = turn is not None and getattr(turn.agent, "mode", None) == "task"  # Its texts ask the user.
+    if is_task or not (run.ctx.is_resumable and context.session is run.ctx.session):
+        return []
+    events = [each for each in run.history.events() if each.author == USER or is_within(each.branch, context.branch)]
+    own = [number for number, each in enumerate(events) if (each.author, each.branch) == (name, context.branch)]
+    if "@" not in (context.branch or "").rpartition(".")[2]:  # A sub-agent has a branch for each call, with one turn.
+        own = [*takewhile(lambda number: not events[number].actions.end_of_agent, reversed(own))][::-1]
+    remarks = {each for number in own for each in (events[number].custom_metadata or {}).get(REMARKS, ())}
+    for number in reversed(own):
+        event, before = events[number], events[own[0] : number]
+        is_text = event.id in run.restarts.loaded and text_of(event) and not event.get_function_calls()
+        if (
+            is_text
+            and event.id not in remarks
+            and not any(each.is_open or each.is_unused for each in tool_calls(before))
+        ):
+            return before
+    return []
+
+
+def check_repeat(run: Run, request: Request) -> None:
+    """Refuse a repeatable effect that a model may be requesting only because ADK has asked it again.
+
+    Raises:
+        AmendsError: A step of an earlier run has an equal request.
+    """
+    delegate = DELEGATE.get()
+    if not (delegate and request.repeatable) or request.action.options.get("read_only") or run.steps.step_of(request):
+        return
+    calls = {call_digest(event.id, each.id) for event in delegate.answered for each in event.get_function_calls()}
+    staged = {(event.custom_metadata or {}).get(STEP) for event in delegate.answered}
+    steps = [
+        name for name in run.steps.inherited if not run.ctx.is_resumable or call_of(name) in calls or name in staged
+    ]
+    if step := run.steps.find_equal(request, steps) or run.steps.find_as_written(request, steps):
+        cause = "asked a model again after its answer" if run.ctx.is_resumable else "started the invocation again"
+        advice = "" if run.ctx.is_resumable else ": make the app resumable"
+        raise AmendsError(f"ADK {cause}, and {request.agent} repeats the request of step {step}{advice}")
 
 
 def _has_ended_in_node(run: Run, turn: Turn) -> bool:

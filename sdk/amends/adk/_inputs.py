@@ -19,7 +19,7 @@ from amends.adk._steps import digest
 from amends.adk._values import canonical
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.events import Event
@@ -39,6 +39,20 @@ class Input:
     def fits(self, recorded: Digests | None) -> bool:
         """Return whether a recorded turn got everything that this run has given."""
         return recorded is not None and self.given.items() <= recorded.items()
+
+    def new_keys(self, recorded: Collection[Digests]) -> list[str]:
+        """Return the keys whose values no recorded turn had."""
+        return [key for key, value in self.given.items() if all(each.get(key) != value for each in recorded)]
+
+    def as_recorded(self, recorded: Collection[Digests]) -> Input | None:
+        """Replace the new values, such as a time, by those of a recorded turn, if the other values identify one."""
+        keys = self.new_keys(recorded)
+        others = Input(self.whole, {key: value for key, value in self.given.items() if key not in keys})
+        fitting = list(filter(others.fits, recorded))
+        if not (keys and len(recorded) > len(fitting) == 1 and fitting[0].keys() >= set(keys)):
+            return None
+        old = {key: fitting[0][key] for key in keys}
+        return Input(self.whole | old, self.given | old)
 
     def fits_without_positions(self, other: Digests) -> bool:
         """Return whether another turn got everything that this run has given, except for small numbers."""

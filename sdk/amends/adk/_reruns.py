@@ -164,8 +164,7 @@ class Reruns:
 
     def begin(self, agent: str, parent: str, *, is_unfinished: bool, is_declared: bool) -> None:
         """Start a rerun. One that continues an ordinary unfinished turn is not judged, and repeats no turn."""
-        steps = [each.removeprefix(STEP_NAME) for each in self._finished[agent] if each.startswith(STEP_NAME)]
-        rerun = self.active[agent] = Rerun(agent, parent, steps, is_declared)
+        rerun = self.active[agent] = Rerun(agent, parent, self.finished_steps(agent), is_declared)
         if not is_unfinished:
             self.add([agent], _JUDGED)
         self.left[agent] -= self.is_judged(rerun)
@@ -179,6 +178,9 @@ class Reruns:
 
     def around(self, agents: Iterable[str]) -> list[Rerun]:
         return [self.active[name] for name in agents if name in self.active]
+
+    def finished_steps(self, agent: str) -> list[str]:
+        return [each.removeprefix(STEP_NAME) for each in self._finished[agent] if each.startswith(STEP_NAME)]
 
     def has_steps(self, agent: str) -> bool:
         return any(each.startswith(STEP_NAME) for each in (*self._finished[agent], *self._current[agent]))

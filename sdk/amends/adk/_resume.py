@@ -18,6 +18,7 @@ from google.adk.events import EventActions
 from google.genai import types
 
 from amends.adk._history import (
+    CREDENTIAL,
     REPEATED,
     USER,
     Link,
@@ -209,6 +210,14 @@ def expose_call(
         and last.author == agent
         and any(each.event is last and not (each.responded or each.is_question) for each in calls)
     ):
+        move_to_end(events, last)
+
+
+def expose_credential(events: list[Event], calls: list[ToolCall], agent: str) -> None:
+    """Move an agent's unused credential past the texts that restarted code has added. ADK reads only the last event."""
+    unused = {each.call.id for each in calls if each.owner == agent and each.is_unused and each.call.name == CREDENTIAL}
+    answers = (each for each in reversed(events) if unused and each.author == USER)
+    if last := next((each for each in answers if any(one.id in unused for one in each.get_function_responses())), None):
         move_to_end(events, last)
 
 

@@ -86,6 +86,8 @@ class Delegate:
     """The actions of that call's response."""
     is_confirmed: bool
     """Whether the user has approved the call."""
+    answered: list[Event]
+    """The `answered_events` of the models that have made this call and the calls around it."""
     events: list[Event] = field(default_factory=list["Event"])
     turns: list[Turn] = field(default_factory=list[Turn])
     """The turns of the agents that the call has started."""

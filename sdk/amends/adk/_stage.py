@@ -21,6 +21,7 @@ from amends._client.step_requests import DeferOptions
 from amends._definition.payloads import from_message
 from amends.adk._agents import new_event
 from amends.adk._arguments import InvalidInputError
+from amends.adk._finished import check_repeat
 from amends.adk._history import CONFIRMATION, STEP, writes
 from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
@@ -128,6 +129,8 @@ class SagaStage(BaseAgent):
 
     async def _ask_or_call(self, run: Run, ctx: InvocationContext, request: Request) -> Event:
         self._check_replay(run, ctx, request)
+        if not run.is_decided:
+            check_repeat(run, request)
         ready = self._confirmed(run, ctx, request)
         if isinstance(ready, Event):
             self._check_approvals(run)

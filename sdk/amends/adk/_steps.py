@@ -218,6 +218,11 @@ class Steps:
         value = _value(request, request.build()) if names else ""
         return next((name for name in names if name[-23:-15] == value and name in self._requests), "")
 
+    def find_as_written(self, request: Request, names: list[str]) -> str:
+        """Return the first of these steps that had the same input before validation and was not rejected, or ""."""
+        names = [name for name in names if call_of(name) and name not in self._rejected]
+        return next((name for name in names if name[-15:-7] == self._written(request)), "")
+
     def changed_by_callback(self, request: Request) -> str:
         """Return an earlier run's step from which only a callback's values set a request apart, or "".
 

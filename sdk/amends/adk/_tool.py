@@ -11,7 +11,7 @@ from google.genai import types
 
 from amends.adk._arguments import InvalidInputError
 from amends.adk._copies import check_request, hidden_in
-from amends.adk._finished import answered_steps
+from amends.adk._finished import check_repeat
 from amends.adk._history import tool_calls
 from amends.adk._outputs import output_delta
 from amends.adk._own_steps import open_turns
@@ -130,7 +130,7 @@ class SagaTool(BaseTool):
             note_replay(run, request)
             is_approved = bool(confirmation) or not self._require_confirmation
             if not (result := await reuse_step(run, request)):
-                _check_answered(request, tool_context)
+                check_repeat(run, request)
                 result = await run.steps.run(request, is_approved=is_approved)
         except InvalidInputError as error:
             if not confirmation:
@@ -192,16 +192,6 @@ def _check_retry(request: Request) -> None:
         raise AmendsError(
             f"{request.agent} started again, and only a callback's values differ from step {step}: "
             "make the app resumable, or give the callback the same values on each attempt"
-        )
-
-
-def _check_answered(request: Request, context: ToolContext) -> None:
-    """Refuse to repeat an effect in a turn that had its answer before a crash."""
-    run = current_run()
-    is_new = request.repeatable and not (request.action.options.get("read_only") or run.steps.step_of(request))
-    if is_new and (step := run.steps.find_equal(request, answered_steps(run, context))):
-        raise AmendsError(
-            f"ADK asked {request.agent} again after its answer, and it repeats the request of step {step}"
         )
 
 

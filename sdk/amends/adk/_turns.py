@@ -14,7 +14,7 @@ from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[re
 from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
-from amends.adk._history import descendants
+from amends.adk._history import CONFIRMATION, CREDENTIAL, descendants
 from amends.adk._inputs import value_digest
 from amends.adk._own_steps import assume, open_turns
 from amends.adk._past_events import has_results, repeat_events
@@ -39,6 +39,9 @@ if TYPE_CHECKING:
     from amends.adk._run import Run, Turn
     from amends.adk._steps import Request, Result
 
+_MAX_EQUAL_TURNS = 3
+_SAME_INPUT = "write the same values after a restart, or yield an agent_state after each turn and continue from it"
+
 
 async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tuple[bool, str]:
     """Pass the finished turns before the one that starts now.
@@ -52,6 +55,7 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     given = restarts.inputs.take(agent, callers, run.ctx.session)
     if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
         return False, ""
+    given = _ignore_new_values(run, name, given, callers[-1])
     reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
     turns = restarts.doubts.of[name]
     turns.parent, turns.is_declared = callers[-1], _is_declared(run, name)
@@ -67,6 +71,23 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
         _rerun(run, agent, callers[-1])
         return False, ""
     return await _match(run, agent, ctx, given, callers[-1])
+
+
+def _ignore_new_values(run: Run, agent: str, given: Input, parent: str) -> Input:
+    """Let the other values identify a turn on the way to an unfinished one. A new value may only be a time."""
+    turns, finished = run.restarts.turns_of(agent)
+    if run.is_strict or run.is_decided or not run.ctx.is_resumable or finished not in turns:
+        return given
+    if recorded := given.as_recorded(turns.values()):
+        assume(run, _other_input(run, parent, agent, given))
+    return recorded or given
+
+
+def _other_input(run: Run, parent: str, agent: str, given: Input) -> str:
+    keys = given.new_keys(run.restarts.turns_of(agent)[0].values())
+    names = ", ".join(f"state key {key.partition(':')[2]!r}" if ":" in key else f"its {key}" for key in keys)
+    problem = f"{parent} started again and gave {agent} other input than in its finished turns"
+    return f"{problem}{names and f' ({names})'}: {_SAME_INPUT if run.is_strict else ADVICE}"
 
 
 def _is_declared(run: Run, agent: str) -> bool:
@@ -120,8 +141,8 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
         _check_unfinished(run, agent, given, parent)
         return False, ""
     number, is_certain = _find(run, agent, given, finished, is_waiting=is_waiting)
-    if number is None:
-        return False, f"{parent} started again and gave {name} other input than in its finished turns: {ADVICE}"
+    if number is None or (number == finished and _may_ask_forever(run, name, given)):
+        return False, _other_input(run, parent, name, given)
     if is_certain and number < finished:
         if not (is_equal := await _has_equal_requests(run, agent, ctx, number)):
             problem = "cannot compare its requests with" if is_equal is None else "has other requests than"
@@ -144,6 +165,25 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
     restarts.pass_turns(name, number if is_certain or name not in run.progress.states else finished)
     _forget_ends(run, agent)
     return False, ""
+
+
+def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
+    """Return whether a loop from the top may be using the answer to a later item's question for its first item.
+
+    It would then ask that question again after each answer. With "rerun", the passed steps rule out a commit anyway.
+    """
+    restarts, (turns, finished) = run.restarts, run.restarts.turns_of(agent)
+    if agent in restarts.kept or finished not in turns or given.fits(turns[finished]):
+        return False
+    if run.is_strict and not set(restarts.unclaimed()).isdisjoint(restarts.reruns.finished_steps(agent)):
+        return True
+    calls = {number: _calls_with_arguments(restarts.events_of(agent, number)) for number in turns}
+    return bool(calls[finished]) and sum(calls[finished] <= each for each in calls.values()) >= _MAX_EQUAL_TURNS
+
+
+def _calls_with_arguments(events: list[Event]) -> set[str]:
+    calls = (call for each in events for call in each.get_function_calls())
+    return {_call_digest(each) for each in calls if each.args and each.name not in (CONFIRMATION, CREDENTIAL)}
 
 
 def _check_unfinished(run: Run, agent: BaseAgent, given: Input, parent: str) -> None:

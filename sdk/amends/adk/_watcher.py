@@ -17,7 +17,7 @@ from google.genai import types
 from pydantic import TypeAdapter
 
 from amends.adk._calls import unfinished_delegated_call
-from amends.adk._finished import is_finished
+from amends.adk._finished import answered_events, is_finished
 from amends.adk._history import (
     ANSWER,
     CREDENTIAL,
@@ -46,7 +46,15 @@ from amends.adk._own_steps import (
 from amends.adk._past_events import Skipped
 from amends.adk._replays import end_replay
 from amends.adk._restarts import is_custom
-from amends.adk._resume import expose_call, expose_turn, hide_repeated_texts, is_loop, prepare_sub_agent, progress_in
+from amends.adk._resume import (
+    expose_call,
+    expose_credential,
+    expose_turn,
+    hide_repeated_texts,
+    is_loop,
+    prepare_sub_agent,
+    progress_in,
+)
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
@@ -166,10 +174,14 @@ class Watcher(BasePlugin):
         is_plain = not (isinstance(tool, AgentTool | RecordedTool) or tool.is_long_running)
         if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
             run.restarts.reruns.plain_calls.add((tool_context.agent_name, tool_context.function_call_id))
-        outer = run.delegate_of(tool_context.session)
+        outer, answered = run.delegate_of(tool_context.session), answered_events(run, tool_context)
+        if run.is_decided and any(each.name == tool.name for event in answered for each in event.get_function_calls()):
+            await run.fail(f"ADK asked {tool_context.agent_name} again after its answer, and it repeats {tool.name}")
+            return {"error": "This call has not run, because it may repeat an earlier one."}
+        answered += around.answered if (around := DELEGATE.get()) else []
         # Each call has its own task, so this ends with it.
         actions = outer.actions if outer else tool_context.actions
-        DELEGATE.set(Delegate(identify(tool_context), actions, bool(confirmation and confirmation.confirmed)))
+        DELEGATE.set(Delegate(identify(tool_context), actions, bool(confirmation and confirmation.confirmed), answered))
         if isinstance(tool, AgentTool) and has_own_session(tool) and not tool.include_plugins:
             _watch_without_plugins(tool.agent)
         return None
@@ -215,6 +227,7 @@ def expose_work(run: Run, agent: str, branch: str | None) -> None:
     expose_call(run.ctx.session.events, run.history.calls(), agent, branch, run.restarts.custom_callers(agent))
     if run.restarts.reruns.left and agent in run.progress.states:
         expose_turn(run.ctx.session.events, run.history.calls(), run.ctx.invocation_id, agent)
+    expose_credential(run.ctx.session.events, run.history.calls(), agent)
 
 
 def observe(run: Run, event: Event) -> str:
