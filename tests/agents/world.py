@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import random
+import re
 import traceback
 import warnings
 from collections import Counter
@@ -24,7 +25,7 @@ from amends.testing import Rehearsal, StuckError, run
 from amends.v1.saga_pb2 import Saga
 from tests.agents.apps import IDLE_TIMEOUT, WORLD, build_app, service
 from tests.agents.processes import ADK_WARNINGS, CONFIRMATION, Process, answer, questions_in, stored_session
-from tests.agents.trees import RESTARTING, UNCLEAR, Generator, calls_of, intended_effects, outline, walk
+from tests.agents.trees import LOOPING, RESTARTING, UNCLEAR, Generator, calls_of, intended_effects, outline, walk
 
 MAX_RUNS = 150
 STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
@@ -303,6 +304,7 @@ class World:
         if status == "compensated":
             self.check(not effects, f"effects remain after the rollback: {effects}")
             self.excuse_unclear_loop(state.get("saga_reason") or "")
+            self.excuse_equal_stages(state.get("saga_reason") or "")
             self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")
             return status
         is_unproven = orders[0].unproven
@@ -337,6 +339,15 @@ class World:
         causes = (node.name, "did not repeat or keep", "pop from empty list")
         if self.counts[f"restarts of {node.name}"] and any(each in reason for each in causes):
             self.excuses.add("an unclear loop")
+
+    def excuse_equal_stages(self, reason):
+        """A stage makes one request for every item. If only code knows the item, no record tells two turns apart."""
+        for loop in (each for each, _ in walk(self.case.tree) if self.counts[f"restarts of {each.name}"]):
+            below = [each for each, _ in walk(loop)]
+            has_stage = any(each.kind in ("stage", "planned") for each in below)
+            is_hidden = loop.kind in LOOPING and any(each.name in self.hidden for each in below)
+            if has_stage and is_hidden and re.match(f"{loop.name} started again.* repeats the (request|work)", reason):
+                self.excuses.add("equal stages in a loop whose items only code knows")
 
     def check(self, holds, problem):
         if not holds:

@@ -81,7 +81,7 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
         async with aclosing(run.share_with(in_order(run, run.ctx, run.agents))) as events:
             async for event in events:
                 if _intercept(run, event):
-                    if run.halted:
+                    if run.halted or run.failure:
                         break
                     continue
                 must_stop = await _must_stop(run, event)

@@ -118,7 +118,9 @@ def step_requested(run: Run, name: str) -> None:
     has_effect = name not in run.steps.read_only
     is_new = has_effect and name not in run.requested and name not in run.steps.inherited
     run.requested.add(name)
-    detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
+    detour = ""
+    if has_effect or not reruns.around(turns):  # A rerun reads again, and that is no other branch.
+        detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
     if has_effect:
         reruns.add(turns, STEP_NAME + name, *[fact(CODE, "step", name)] * (not call_of(name)))
     for turn in () if call_of(name) else run.turns.values():
