@@ -1,8 +1,9 @@
 """Every name and format that the adapter uses and LangGraph does not document.
 
 The public API does not report which question gets an answer, an `interrupt()` whose exception is caught, a `@task` call
-that gets a stored result, or the nodes that a checkpoint waits for. `is_supported` tests these names on a real graph,
-so that a LangGraph release that changes one is refused before it can commit a saga wrongly.
+that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control whether a subgraph resumes.
+`is_supported` tests these names on a real graph, so that a LangGraph release that changes one is refused before it can
+commit a saga wrongly.
 """
 
 from __future__ import annotations
@@ -19,11 +20,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
 
 import langgraph.types
+from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_config
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
+from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 from langgraph.types import CachePolicy, Command, Interrupt, Send, interrupt
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
 TASK_KEY = "langgraph_checkpoint_ns"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
 INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
+RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
 COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
 
@@ -106,6 +110,43 @@ def hooks(
         "__pregel_runtime": Runtime(store=store),  # LangGraph reads it wherever it finds a stream
         "__pregel_cache": None,
     }
+
+
+def starting_call() -> Mapping[str, Any]:
+    """Return the variables of the method that reports the start of a runnable. Call this in `on_chain_start`."""
+    frames = (frame for frame, _ in walk_stack(currentframe()))
+    callbacks = ("amends.langgraph.", "langchain_core.callbacks.")
+    return next((each.f_locals for each in frames if not each.f_globals.get("__name__", "").startswith(callbacks)), {})
+
+
+class _ResumesOwnCall(NamedTuple):
+    """Replaces the flag that resumes a subgraph. LangGraph tests the flag after it has loaded the latest checkpoint."""
+
+    caller: str
+
+    def __bool__(self) -> bool:
+        loop = cast("Any", currentframe()).f_back.f_locals["self"]
+        stored, parents = loop.checkpoint_metadata, loop.config["configurable"]["checkpoint_map"]
+        # A checkpoint of `update_state` keeps the parents, and names no caller.
+        return bool(stored.get("parents") == parents and stored.get(CALLER_KEY, self.caller) == self.caller)
+
+
+def resume_only_own_call(call: Mapping[str, Any], caller: str) -> None:
+    """Make a subgraph with `checkpointer=True` take its input, unless this caller has already started it.
+
+    All calls of such a subgraph share one namespace. In a resumed or retried task, LangGraph would continue the latest
+    call, even a finished one of another task, and ignore the input.
+
+    Args:
+        call: The result of `starting_call`. Other runnables are left as they are.
+        caller: The namespace of the calling task.
+    """
+    graph: Any = call.get("self")
+    if isinstance(graph, Pregel) and graph.checkpointer is True:
+        config = call["config"]  # the subgraph's own copy
+        config["metadata"] = {**config.get("metadata", {}), CALLER_KEY: caller}
+        if config["configurable"].get(RESUMING_KEY, False) is not False:
+            config["configurable"] = {**config["configurable"], RESUMING_KEY: _ResumesOwnCall(caller)}
 
 
 def is_call(metadata: Mapping[str, Any]) -> bool:
@@ -188,7 +229,8 @@ async def is_supported() -> bool:
     global _supported  # noqa: PLW0603 - `functools.cache` cannot cache a coroutine
     if not _supported:
         with suppress(Exception):
-            _supported = await asyncio.create_task(_probe(), context=Context())  # without the caller's callbacks
+            # A new context has none of the caller's callbacks.
+            _supported = all([await asyncio.create_task(each(), context=Context()) for each in (_probe, _probe_resume)])
     return _supported
 
 
@@ -226,3 +268,22 @@ async def _probe() -> bool:
     stored = [value for _, channel, value in head.pending_writes or () if channel == RESUME_CHANNEL and value]
     found = calls, seen, sorted(triggers(head).values()), len(command_writes(head)), asked.id, stored
     return found == ([((1,), {})] * 2, [True, True, "yes"], waiting, 1, interrupt_id(f"second:{paused}", 7), [])
+
+
+async def _probe_resume() -> bool:
+    class Handler(BaseCallbackHandler):
+        run_inline = raise_error = True
+
+        def on_chain_start(self, serialized: Any, inputs: Any, **_: Any) -> None:
+            resume_only_own_call(starting_call(), "caller")
+
+    async def echo(state: object) -> object:
+        return state
+
+    def around(node: object) -> Any:
+        return cast("Any", StateGraph)(dict).add_node("node", node).add_edge(START, "node")
+
+    graph = around(around(echo).compile(checkpointer=True)).compile(InMemorySaver(), interrupt_before=["node"])
+    config: Any = {"configurable": {"thread_id": "1"}, "callbacks": [Handler()]}
+    results = [await graph.ainvoke(given, config) for given in ({"order": 1}, None, {"order": 2}, None)]
+    return bool(results[-1] == {"order": 2})

@@ -25,7 +25,16 @@ from pydantic import BaseModel
 
 from amends.langgraph._attempts import Attempt, Position, ToolCall, are_parallel
 from amends.langgraph._executor import NodeRunner, Watchdog
-from amends.langgraph._internals import TASK_KEY, Unanswered, is_by_id, is_call, slot_of, triggers
+from amends.langgraph._internals import (
+    TASK_KEY,
+    Unanswered,
+    is_by_id,
+    is_call,
+    resume_only_own_call,
+    slot_of,
+    starting_call,
+    triggers,
+)
 from amends.langgraph._questions import MAX_UNUSED_ANSWERS, Questions
 from amends.langgraph._reasons import (
     CHANGED_INPUT,
@@ -143,6 +152,7 @@ class Tasks(GraphCallbackHandler):
             self._plain_runs.add(run_id)
         elif attempt is not None and not isinstance(inputs, Command | None):  # it may be a subgraph
             self._inputs[run_id] = self._digest(_without_managed_keys(inputs))
+            resume_only_own_call(starting_call(), attempt.task)
         self._enter(run_id, parent, attempt, self._tool_calls.get(parent))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:

@@ -289,3 +289,37 @@ async def test_no_node_starts_after_an_abort(shop):
 
     run = await shop.start(shop.chain(buys("tea"), aborts, lambda _: shop.log.append("later")))
     assert (run.status, run.error, shop.log) == ("compensated", None, ["tea", "undo tea"])
+
+
+@pytest.mark.parametrize("how", ["question", "sync", "retry", "breakpoint", "send", "second_order"])
+async def test_subgraph_with_its_own_state_runs_each_call(shop, how):
+    errors = [ConnectionError()] * (how == "retry")
+    inner = shop.chain(lambda state: buy(state["notes"][-1]) and None, checkpointer=True)
+
+    def blocks(state):
+        interrupt("approve?")
+        inner.invoke(state)
+
+    async def invokes(state):
+        if state["notes"][-1] == "cup" and errors:
+            raise errors.pop()
+        if how not in ("retry", "breakpoint"):
+            interrupt("approve?")
+        await inner.ainvoke(state)
+
+    def route(state):
+        left = ["tea", "cup"][len(state["notes"]) :]
+        if how == "second_order":
+            return [] if shop.names(current_saga().saga_id) else Send("call", state)
+        return [Send("call", {"notes": [item]}) for item in (left[: len(left) // 2 * 2] if how == "send" else left[:1])]
+
+    builder = StateGraph(State).add_node("call", blocks if how == "sync" else invokes, **RETRY)
+    builder.add_node("lap", lambda _: {"notes": ["lap"] * (how != "second_order")}).add_edge("call", "lap")
+    builder.add_conditional_edges(START, route).add_conditional_edges("lap", route)
+    graph = builder.compile(shop.saver, interrupt_before=["call"] * (how == "breakpoint"))
+    for saga_id, notes in {"s": ["tea"], "t": ["cup"]}.items() if how == "second_order" else [("s", [])]:
+        run = await shop.run(graph, {"notes": notes}, saga_id=saga_id)
+        while run.status == "paused":
+            answer = Command(resume={run.interrupts[0].id: True}) if run.interrupts else None
+            run = await shop.run(graph, answer, saga_id=saga_id)
+    assert (run.status, sorted(shop.log)) == ("committed", ["cup", "tea"])
