@@ -19,6 +19,8 @@ from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Sequence
 
+    from amends.v1.saga_definition_pb2 import SagaDefinition
+
 WHOLE_INTENTS = 30
 """A saga with at most this many intents has no folds."""
 WHOLE_GROUP = 8
@@ -138,6 +140,19 @@ def selected_steps(saga: Saga, patterns: Iterable[str]) -> frozenset[str]:
             found.update(steps[start : end + 1])
         found.update(each for each in steps if _matches(each, [pattern]))
     return frozenset(found)
+
+
+def may_select(definition: SagaDefinition, pattern: str) -> bool:
+    """Return False if `selected_steps` can find nothing for the pattern in any saga of this definition."""
+    pattern, steps = clean(pattern), (*definition.steps, *definition.on_compensated)
+    if ".." in pattern:
+        return {end.partition(".")[0] for end in pattern.split("..", 1)} <= {step.name for step in steps}
+    # A fan-out's items are not known yet, so only the text before the first wildcard can rule them out.
+    literal = re.split(r"[*?\[]", pattern)[0]
+    prefixes = (f"{step.name}." for step in steps if step.HasField("for_each"))
+    return any(_matches(step.name, [pattern]) for step in steps) or any(
+        literal.startswith(each) or (literal != pattern and each.startswith(literal)) for each in prefixes
+    )
 
 
 def _matches(step: str, patterns: Iterable[str]) -> bool:

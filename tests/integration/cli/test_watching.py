@@ -8,6 +8,7 @@ from typer.testing import CliRunner
 
 from amends.cli.app import app
 from amends.cli.commands import watch
+from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from tests.integration.cli.api import SagaApi, refuse
 from tests.support.cli.sagas import at, committed_saga, stuck_saga
@@ -61,6 +62,52 @@ def test_watch_resumes_without_duplicates(api: SagaApi, runner: CliRunner) -> No
     assert (done.exit_code, done.stdout.count("reserve"), done.stdout.count("COMMITTED")) == (0, 2, 1)
     assert done.stderr.splitlines() == ["the coordinator is unavailable; reconnecting ..."] * 2
     assert len(api.watched) == 5
+
+
+def follow_steps(api: SagaApi, runner: CliRunner, command: str, pattern: str, *, client_driven: bool = False):
+    """Follow a saga that calls `reserve` and then `authorize`. Its definition has more steps."""
+    definition = api.definitions.get("order", SagaDefinition())
+    for name in ("reserve", "authorize", "gift"):
+        definition.steps.add(name=name)
+    definition.steps.add(name="line").for_each.SetInParent()
+    definition.on_compensated.add(name="apologize")
+    api.changes["order-1042"] = changes(committed_saga())
+    api.changes["order-1042"][0].client_driven = client_driven
+    return runner.invoke(app, ["saga", *command.split(), "order-1042", "--step", pattern, "--coordinator", api.address])
+
+
+@pytest.mark.parametrize("pattern", ["reserve", "authorize", "auth*", "reserve..authorize"])
+def test_step_may_be_called_later(api: SagaApi, runner: CliRunner, pattern: str) -> None:
+    done = follow_steps(api, runner, "watch", pattern)
+    assert (done.exit_code, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("command", ["watch", "get --follow"])
+@pytest.mark.parametrize("pattern", ["typo", "x*", "lin", "gift.1", "reserve..typo"])
+def test_step_that_the_definition_lacks_is_reported_at_once(
+    api: SagaApi, runner: CliRunner, command: str, pattern: str
+) -> None:
+    done = follow_steps(api, runner, command, pattern)
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert f"Invalid --step: definition order has no step {pattern}." in done.stderr
+
+
+@pytest.mark.parametrize("pattern", ["gift", "apologize", "line", "line.7", "l*.7", "line.1..line.3"])
+def test_declared_step_without_calls_is_reported_at_the_end(api: SagaApi, runner: CliRunner, pattern: str) -> None:
+    done = follow_steps(api, runner, "get --follow", pattern)
+    assert (done.exit_code, "COMMITTED" in done.stdout) == (1, True)
+    assert f"Invalid --step: saga order-1042 has no calls of {pattern}." in done.stderr
+
+
+@pytest.mark.parametrize("client_driven", [True, False], ids=["client-driven", "unreadable definition"])
+def test_unknown_step_is_reported_at_the_end_without_a_definition(
+    api: SagaApi, runner: CliRunner, client_driven: bool
+) -> None:
+    if not client_driven:
+        api.definitions.clear()
+    done = follow_steps(api, runner, "watch", "typo", client_driven=client_driven)
+    assert (done.exit_code, "COMMITTED" in done.stdout) == (1, True)
+    assert "has no calls of typo." in done.stderr
 
 
 def test_rollback_exits_with_1(api: SagaApi, runner: CliRunner) -> None:

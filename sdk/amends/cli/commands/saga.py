@@ -12,7 +12,6 @@ from amends._formats import cut
 from amends._operator.errors import CommandError
 from amends._operator.filters import read_labels
 from amends._operator.payloads import SagaEncoder, pack_payload, read_payload
-from amends._summary import selected_steps
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import (
@@ -29,6 +28,7 @@ from amends.cli.options import (
 from amends.cli.render.rows import saga_rows
 from amends.cli.render.show import console, print_lines, saga_state
 from amends.cli.render.views import Display, SagaDetail
+from amends.cli.steps import require_calls
 from amends.errors import CoordinatorUnavailableError
 from amends.keys import new_saga_id
 from amends.v1.operator_service_pb2 import RunSagaNowRequest, TerminateSagaRequest
@@ -121,7 +121,9 @@ def get(
     """
     display = Display(["*"] if all_calls else steps or (), trace_url)
     if follow:
-        raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, display, as_json=as_json)))
+        raise typer.Exit(
+            run_until_interrupted(follow_saga(coordinator, saga_id, display, steps or (), as_json=as_json))
+        )
 
     async def show() -> None:
         async with connect(coordinator) as api:
@@ -129,8 +131,7 @@ def get(
             if as_json:
                 typer.echo(await SagaEncoder(api).encode(saga, indent=2))
                 return
-            if unknown := [name for name in steps or () if not selected_steps(saga, [name])]:
-                raise CommandError(f"Invalid --step: saga {saga_id} has no calls of {cut(', '.join(unknown))}.")
+            require_calls(saga, steps or ())
             console().print(SagaDetail(saga, display))
 
     asyncio.run(show())

@@ -3,7 +3,7 @@
 import asyncio
 import signal
 import threading
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from contextlib import aclosing
 from typing import Annotated
 
@@ -16,6 +16,7 @@ from amends._operator.payloads import SagaEncoder
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
 from amends.cli.options import DEFAULT_LIMIT, AllCalls, Steps, TraceUrl, trimmed, with_filters
 from amends.cli.render.views import Display, open_view
+from amends.cli.steps import require_calls, require_declared
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
@@ -47,7 +48,7 @@ def watch(
     if filters.ByteSize():
         raise CommandError("Give either a saga id or filters, not both.")
     display = Display(["*"] if all_calls else steps or (), trace_url)
-    raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, display, as_json=False)))
+    raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, display, steps or (), as_json=False)))
 
 
 def run_until_interrupted(work: Awaitable[int], *, code: int = 128 + signal.SIGINT) -> int:
@@ -67,17 +68,22 @@ def run_until_interrupted(work: Awaitable[int], *, code: int = 128 + signal.SIGI
         return code
 
 
-async def follow_saga(address: str, saga_id: str, display: Display, *, as_json: bool) -> int:
-    """Show each change of a saga until it ends, and return the exit code."""
+async def follow_saga(address: str, saga_id: str, display: Display, steps: Sequence[str], *, as_json: bool) -> int:
+    """Show each change of a saga until it ends, and return the exit code. `steps` are the values of --step."""
     async with connect(address) as api, aclosing(watch_saga(api, saga_id)) as changes:
-        saga, encoder = Saga(), SagaEncoder(api)
+        saga, encoder, is_first = Saga(), SagaEncoder(api), True
         with open_view(display, redraw=not as_json) as view:
             api.notices.on_outage = view.show_outage
             async for saga in changes:
                 if as_json:
                     typer.echo(await encoder.encode(saga))
-                else:
-                    view.show_saga(saga)
+                    continue
+                if is_first:
+                    await require_declared(api, saga, steps)
+                    is_first = False
+                view.show_saga(saga)
+    if not as_json:
+        require_calls(saga, steps)
     return int(saga.state != Saga.STATE_COMMITTED)
 
 

@@ -1,0 +1,33 @@
+"""Reports values of `--step` that select nothing."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from amends._formats import cut
+from amends._operator.connection import Connection
+from amends._operator.errors import CommandError
+from amends._summary import may_select, selected_steps
+from amends.errors import CoordinatorError
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
+
+
+def require_calls(saga: Saga, patterns: Sequence[str]) -> None:
+    """Raise `CommandError` unless each pattern selects a step that the saga has called."""
+    if unknown := _uncalled(saga, patterns):
+        raise CommandError(f"Invalid --step: saga {saga.saga_id} has no calls of {cut(', '.join(unknown))}.")
+
+
+async def require_declared(api: Connection, saga: Saga, patterns: Sequence[str]) -> None:
+    """Raise `CommandError` if the saga's definition rules a pattern out. A client-driven saga may add any step."""
+    if saga.client_driven or not (uncalled := _uncalled(saga, patterns)):
+        return
+    request = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
+    with suppress(CoordinatorError):  # The caller may lack the grant. `require_calls` then decides at the end.
+        definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
+        if unknown := [each for each in uncalled if not may_select(definition, each)]:
+            raise CommandError(f"Invalid --step: definition {definition.name} has no step {cut(', '.join(unknown))}.")
+
+
+def _uncalled(saga: Saga, patterns: Sequence[str]) -> list[str]:
+    return [each for each in patterns if not selected_steps(saga, [each])]
