@@ -19,6 +19,7 @@ from amends.v1.saga_service_pb2 import ListSagasRequest
 TRACE_URL = "AMENDS_CONSOLE_TRACE_URL"
 DEFAULT_LIMIT = 50
 STATES = "running, committed, compensating, compensated or compensation_failed"
+DATE_AS_END = "A date means 00:00 UTC, so give the next date to include that day."
 
 Reason = Annotated[str, typer.Option(metavar="TEXT", help="The reason, for the audit log.", show_default=False)]
 
@@ -59,9 +60,11 @@ def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
     owed: Annotated[bool, typer.Option("--owed", help="With compensations left to run.")] = False,
     participant: Annotated[str, typer.Option(metavar="NAME", help="With a step that this participant serves.")] = "",
     since: Annotated[str, typer.Option(metavar="TIME", help="Started at or after TIME: 2h (ago), 2026-11-30.")] = "",
-    until: Annotated[str, typer.Option(metavar="TIME", help="Started at or before TIME. A date means its start.")] = "",
+    until: Annotated[str, typer.Option(metavar="TIME", help=f"Started at or before TIME. {DATE_AS_END}")] = "",
     updated_since: Annotated[str, typer.Option(metavar="TIME", help="Last updated at or after TIME.")] = "",
-    updated_until: Annotated[str, typer.Option(metavar="TIME", help="Last updated at or before TIME.")] = "",
+    updated_until: Annotated[
+        str, typer.Option(metavar="TIME", help=f"Last updated at or before TIME. {DATE_AS_END}")
+    ] = "",
     stalled_for: Annotated[str, typer.Option(metavar="DURATION", help="No progress for this long: 5m, 1h30m.")] = "",
 ) -> ListSagasRequest:
     return saga_filters(

@@ -94,6 +94,15 @@ def test_every_filter_is_sent(api: SagaApi, runner: CliRunner) -> None:
     assert [sent.ListFields() for sent in api.listed] == [[(sent.DESCRIPTOR.fields_by_name["page_size"], 51)]]
 
 
+def test_a_date_as_the_end_means_its_start(api: SagaApi, runner: CliRunner) -> None:
+    options = ["--until", "2026-11-30", "--updated-until", "2026-11-30"]
+    assert runner.invoke(app, ["saga", "list", *options, "--coordinator", api.address]).exit_code == 0
+    (sent,) = api.listed
+    ends = {sent.latest_create_time.ToDatetime(UTC), sent.latest_update_time.ToDatetime(UTC)}
+    assert ends == {datetime(2026, 11, 30, tzinfo=UTC)}
+    assert " ".join(runner.invoke(app, ["saga", "list", "--help"]).stdout.split()).count("means 00:00 UTC") == 2
+
+
 @pytest.mark.parametrize(
     "option", ["--since", "--until", "--updated-since", "--updated-until", "--stalled-for", "--label"]
 )
