@@ -3,6 +3,7 @@
     python -m amends.testing my_tests:ORDER --case order/reserve/action/reply-lost --seed 7
 
 Prints progress, each failed case and a summary. Exits with 0 if all cases pass, 1 if any fails, and 2 on a usage error.
+A run that skips every case exits with 1, unless `--case` named the cases.
 """
 
 from __future__ import annotations
@@ -82,9 +83,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if missing := load(import_path).not_run():
             _print(f"no case of {import_path} runs: {', '.join(missing)}")
     judged, good = len(results) - len(unmet), consistent - len(unmet)
+    if not judged:
+        _print("every case was skipped, so this run proves nothing")
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={judged} consistent={good}")
-    return 0 if judged == good else 1
+    # Earlier releases exit with 0 for a named case whose fault never fires, and scripts may rely on that.
+    return 0 if judged == good and (judged or options.case) else 1
 
 
 def prepare_process() -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends.testing import FaultMatrix
-from amends.testing.runner import main
+from amends.testing.runner import load, main
 from shop.saga import order
 from tests.support.faults.shop_world import TEAPOT, ShopWorld
 
@@ -48,7 +48,15 @@ def test_untriggered_case_is_listed_as_skipped(capsys: pytest.CaptureFixture[str
     assert main([PLANTED, "--case", "order/reserve/action/participant-dies-before-commit"]) == 0
     said = capsys.readouterr().out
     assert "1 skipped because the fault was never triggered: order/reserve/action/" in said
+    assert "every case was skipped, so this run proves nothing" in said
     assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=0 consistent=0"
+
+
+def test_matrix_that_skips_every_case_fails(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
+    case = FaultMatrix.case(load(PLANTED), "order/reserve/action/participant-dies-before-commit")
+    monkeypatch.setattr(FaultMatrix, "cases", lambda *_, **__: (case,))
+    assert main([PLANTED]) == 1
+    assert "every case was skipped, so this run proves nothing" in capsys.readouterr().out
 
 
 def test_world_setup_error_fails_the_case(capsys: pytest.CaptureFixture[str]) -> None:
