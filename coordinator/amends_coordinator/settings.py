@@ -189,7 +189,7 @@ class Settings(BaseSettings):
 
     default_response_limit_bytes: int | None = Field(default=None, ge=4 << 20, le=2**31 - 1)
     """The largest API response for a client that states no limit; larger ones omit payloads. At least 4 MiB. If unset,
-    4 MiB, or no limit for a ledger that was upgraded from 0.1.0.
+    4 MiB, or no limit for a ledger that was upgraded from the first 0.1.0 release.
     """
 
     retention_s: float = Field(default=30 * 86_400.0, ge=0, le=100 * 366 * 86_400.0, allow_inf_nan=False)

@@ -126,7 +126,7 @@ compatibility = Table(
         Boolean,
         nullable=False,
         server_default=false(),
-        comment="Upgraded from 0.1.0, whose clients expect responses of any size.",
+        comment="Upgraded from the first 0.1.0 release, whose clients expect responses of any size.",
     ),
     _instant(
         "unlimited_until", "Sagas that started until this time (UTC) have no size limit; null: none.", nullable=True

@@ -11,6 +11,6 @@ down_revision = "0011"
 
 def upgrade() -> None:
     """`migrate` sets the flag, because only it knows the revision at which the upgrade began."""
-    comment = "Upgraded from 0.1.0, whose clients expect responses of any size."
+    comment = "Upgraded from the first 0.1.0 release, whose clients expect responses of any size."
     column: Column[bool] = Column("whole_responses", Boolean(), nullable=False, server_default=false(), comment=comment)
     op.add_column("amends_compatibility", column)
