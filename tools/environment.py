@@ -7,6 +7,7 @@ import argparse
 import fcntl
 import hashlib
 import importlib.util
+import os
 import platform
 import re
 import shutil
@@ -30,7 +31,7 @@ def main() -> int:
     options = parser.parse_args()
     folder = CHECKOUT / options.folder
     folder.mkdir(exist_ok=True)
-    with (folder / ".lock").open("w") as guard:
+    with (folder / ".make-lock").open("w") as guard:  # uv locks ".lock" itself, and would wait for it.
         fcntl.flock(guard, fcntl.LOCK_EX)
         return make(folder, CHECKOUT / options.lock, folder / options.stamp, project=options.project)
 
@@ -48,21 +49,41 @@ def make(folder: Path, lock: Path, stamp: Path, *, project: bool) -> int:
         return 0
     first = "" if stamp.exists() else ", once; this takes a minute or two"
     print(f"{folder.name}: installing from {lock.relative_to(CHECKOUT)}{first}", flush=True)
-    python = folder / "bin" / "python"
-    if importlib.util.find_spec("ensurepip") is None:
-        sys.stderr.write(f"{sys.executable} cannot create environments (no ensurepip): install its venv package\n")
-        return 1
-    if not (folder / "bin" / "pip").exists():
-        venv.EnvBuilder(with_pip=True, symlinks=True).create(folder)
-    pip = [str(python), "-m", "pip", "--quiet", "--disable-pip-version-check", "install"]
-    errors = install_wheels([*pip, "--only-binary=:all:"], lock)
-    if project and not errors:
-        errors = run([*pip, "--no-deps", "--no-build-isolation", "--editable", str(CHECKOUT)])
-    if errors:
-        sys.stderr.write(f"{folder.name}: {explain(errors)}\n")
+    if not install_with_uv(folder, lock, project=project) and (problem := install(folder, lock, project=project)):
+        sys.stderr.write(f"{problem}\n")
         return 1
     stamp.write_text(wanted)
     return 0
+
+
+def install_with_uv(folder: Path, lock: Path, *, project: bool) -> bool:
+    """Install with the uv that `UV` names, if any. It is faster than pip, but ignores pip's index and may fail."""
+    if not (uv := os.environ.get("UV")):
+        return False
+    python = folder / "bin" / "python"
+    if not python.exists():
+        venv.EnvBuilder(symlinks=True).create(folder)
+    command = [uv, "--quiet", "--no-cache", "pip", "install", "--python", str(python), "--no-deps"]
+    # pip compiles bytecode too. Without it, the first tests would do so while they are timed.
+    errors = run([*command, "--compile-bytecode", "--only-binary=:all:", "--require-hashes", "-r", str(lock)])
+    if project and not errors:
+        errors = run([*command, "--no-build-isolation", "--editable", str(CHECKOUT)])
+    if errors:
+        sys.stderr.write(f"{folder.name}: uv failed, so pip takes over:\n{errors}")
+    return not errors
+
+
+def install(folder: Path, lock: Path, *, project: bool) -> str:
+    """Install with pip, and return advice if that fails."""
+    if importlib.util.find_spec("ensurepip") is None:
+        return f"{sys.executable} cannot create environments (no ensurepip): install its venv package"
+    if not (folder / "bin" / "pip").exists():
+        venv.EnvBuilder(with_pip=True, symlinks=True).create(folder)
+    pip = [str(folder / "bin" / "python"), "-m", "pip", "--quiet", "--disable-pip-version-check", "install"]
+    errors = install_wheels([*pip, "--only-binary=:all:"], lock)
+    if project and not errors:
+        errors = run([*pip, "--no-deps", "--no-build-isolation", "--editable", str(CHECKOUT)])
+    return errors and f"{folder.name}: {explain(errors)}"
 
 
 def has_another_python(folder: Path) -> bool:
@@ -84,7 +105,7 @@ def install_wheels(pip: list[str], lock: Path) -> str:
 
 
 def run(command: list[str]) -> str:
-    """Run pip, and return its errors if it fails."""
+    """Run an installer, and return its errors if it fails."""
     done = subprocess.run(command, check=False, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     return (done.stderr or f"exit code {done.returncode}\n") if done.returncode else ""
 
