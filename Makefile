@@ -72,7 +72,7 @@ test-slow: $(VENV)/.ready ## Run the slow tests, with a fixed sample of each lar
 	@$(PYTEST) --tier=slow $(ARGS)
 
 .PHONY: test-exhaustive
-test-exhaustive: $(VENV)/.ready ## Run the rest of the large sweeps, which CI leaves out
+test-exhaustive: $(VENV)/.ready ## Run what CI leaves out: the rest of the large sweeps, and the longest tests
 	@$(PYTEST) --tier=exhaustive $(ARGS)
 
 .PHONY: test-all
@@ -124,6 +124,8 @@ check-fresh: $(VENV)/.ready $(PROTO_VENV)/.ready ## Check that generated code an
 	@for tool in tools/draw_*.py; do $(RUN)/python $$tool --check || exit 1; done
 
 .PHONY: check-tidy
+# The typing examples use mypy's cache, so `make -j check` fills it first.
+check-tidy: | $(if $(filter check,$(MAKECMDGOALS)),check-mypy)
 check-tidy: $(VENV)/.ready ## Check project rules and the SDK's typing examples (tests/static)
 	@$(RUN)/python -m pytest -q tests/static
 

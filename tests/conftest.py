@@ -24,6 +24,12 @@ SLOW_SUITES = ("tests/static/", "tests/e2e/benchmarks/", "tests/e2e/compatibilit
 LEDGER_SUITES = ("tests/conformance/ledger/", "tests/integration/ledger/")
 """A test in these folders is marked `slow` where it repeats on PostgreSQL."""
 
+SAMPLED_REPEATS = tuple(
+    f"tests/e2e/scenarios/test_{name}.py"
+    for name in ("abort_at_the_last_step", "abort_in_back_off", "operator_commands", "slow_participant")
+)
+"""A test in these files is `exhaustive` where it repeats on PostgreSQL. The other scenarios keep both databases."""
+
 PRODUCT_SUITES = ("tests/agents/", "tests/integration/langgraph_adapter/")
 """Where a test in these folders multiplies its parameters, a few cases take every value. The rest are `exhaustive`."""
 
@@ -56,7 +62,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     _mark_products(items)
     for item in items:
-        is_repeated = item.nodeid.startswith(LEDGER_SUITES) and "postgresql" in item.name.partition("[")[2]
+        is_on_postgresql = "postgresql" in item.name.partition("[")[2]
+        if is_on_postgresql and item.nodeid.startswith(SAMPLED_REPEATS):
+            item.add_marker(pytest.mark.exhaustive)
+        is_repeated = is_on_postgresql and item.nodeid.startswith(LEDGER_SUITES)
         if is_repeated or item.nodeid.startswith(SLOW_SUITES) or item.get_closest_marker("exhaustive"):
             item.add_marker(pytest.mark.slow)
     if tier := _tier(config):

@@ -18,6 +18,7 @@ async def test_bench_measures_sagas_against_bare_calls():
     assert figures["ratio_postgres_vs_bare_16"] == "missing"
 
 
+@pytest.mark.exhaustive
 async def test_growth_measures_waiting_sagas():
     options = bench_growth.arguments().parse_args(["--parts=waiting", "--waiting=200", "--seconds=0.1"])
     figures = await bench_growth.measure(options)

@@ -17,6 +17,7 @@ def case_named(name):
     return replace(case, rounds=1, repeats=1)
 
 
+@pytest.mark.exhaustive
 async def test_a_case_runs_at_both_sizes_and_past_its_limit(capsys):
     await bench_limits.measure([case_named("payload")])
     lines = capsys.readouterr().out.splitlines()

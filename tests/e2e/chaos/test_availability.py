@@ -13,7 +13,7 @@ from tests.support.generated.evidence import Evidence
 from tests.support.generated.scenario import Saga, Step
 from tests.support.postgres import NOT_TESTED, find_package
 
-pytestmark = [pytest.mark.slow, pytest.mark.crash, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(240)]
 
 
 @pytest.fixture

@@ -63,7 +63,7 @@ def test_console_runs_from_a_wheel_outside_the_checkout(tmp_path):
             assert ("Traceback" in console.stdout.read(), console.wait()) == (False, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_demo_leaves_sagas_in_every_state():
     command = [sys.executable, "-m", "shop.demo", "--console"]
     with spawn(command, stop=signal.SIGTERM, stdout=subprocess.PIPE, text=True) as demo:

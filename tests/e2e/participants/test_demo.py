@@ -56,7 +56,7 @@ def demo(log: Path, *arguments: str, **settings: str) -> Generator[subprocess.Po
         yield run
 
 
-@pytest.mark.exhaustive  # CI runs `make demo`, and the next test checks the last line.
+@pytest.mark.exhaustive  # CI runs `make demo`, and the test of the secure demo checks the last line.
 @pytest.mark.crash
 @pytest.mark.skipif(os.environ.get("KEEP") == "1", reason="the folder is kept on demand")
 def test_the_demo_ends_consistent(tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ def test_the_demo_ends_consistent(tmp_path: Path) -> None:
     assert log.read_text().splitlines()[-1] == LAST_LINE
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.crash
 @pytest.mark.skipif(os.environ.get("KEEP") == "1", reason="the folder is kept on demand")
 def test_the_demo_on_postgresql(tmp_path: Path, postgres_database: str) -> None:
@@ -82,9 +82,9 @@ def test_the_demo_on_postgresql(tmp_path: Path, postgres_database: str) -> None:
     assert ended == [("COMMITTED", 3), ("COMPENSATED", 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not PROCESSES.is_dir(), reason="looks for processes where Linux lists them")
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_demo_that_is_stopped_early_leaves_nothing_behind(tmp_path: Path, number: signal.Signals) -> None:
     """Every process that it started is gone, and so is its folder."""
     log = tmp_path / "demo.log"

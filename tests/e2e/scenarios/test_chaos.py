@@ -104,6 +104,7 @@ async def verify_all(client: SagaClient, steps: UnreliableSteps) -> None:
     assert steps.lost > MANY // 6, f"too tame: {steps.lost} answers were lost"
 
 
+@pytest.mark.exhaustive
 async def test_unreliable_participant(tmp_path: Path) -> None:
     """S1 to S6, S8, L1: AMENDS_TEST_SEED replays a failure."""
     steps = unreliable()

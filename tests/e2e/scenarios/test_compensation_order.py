@@ -15,7 +15,7 @@ from tests.support.scenarios.sagas import scene, steps
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (1, 2))])
 async def test_compensations_run_sequentially_in_reverse(tmp_path: Path, seed: int) -> None:
     """S5."""
     dice = random.Random(seed)

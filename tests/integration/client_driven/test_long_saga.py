@@ -41,7 +41,7 @@ class MeasuredSteps(NamedSteps):
         return self._count
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(300)
 def test_cost_per_step_is_constant_up_to_the_limit():
     steps = MeasuredSteps()

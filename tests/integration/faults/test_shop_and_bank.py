@@ -12,7 +12,7 @@ from tests.support.faults.shop_world import ORDER
 if TYPE_CHECKING:
     from amends.testing import MatrixCase
 
-pytestmark = pytest.mark.exhaustive  # CI runs that target.
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.fault_matrix(ORDER, every=9)

@@ -46,9 +46,8 @@ def test_every_planted_mistake_is_rejected_and_nothing_else(found: Found, bad: P
 
 
 def mypy() -> Found:
-    """Run mypy with the project's strict settings."""
-    cache = CHECKOUT / ".mypy_cache" / "typing"
-    ran = run([sys.executable, "-m", "mypy", f"--cache-dir={cache}", "--no-error-summary", str(GOOD), *map(str, BAD)])
+    """Run mypy with the project's strict settings, and with the cache that `make check-mypy` has filled."""
+    ran = run([sys.executable, "-m", "mypy", "--no-error-summary", str(GOOD), *map(str, BAD)])
     assert ran.stderr == ""
     lines: Found = {}
     for path, number, _ in MYPY_ERROR.findall(ran.stdout):
