@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 TASK_KEY = "langgraph_checkpoint_ns"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
 INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
+NO_WRITES_CHANNEL = "__no_writes__"
 RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
 COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
@@ -193,6 +194,11 @@ def waiting_tasks(checkpoint: CheckpointTuple) -> set[str]:
     """Return the ids of the tasks that an `interrupt()` has paused, and of those that wait for their error handler."""
     writes = checkpoint.pending_writes or ()
     return {task_id for task_id, channel, _ in writes if channel in (INTERRUPT_CHANNEL, HANDLED_CHANNEL)}
+
+
+def empty_tasks(checkpoint: CheckpointTuple) -> set[str]:
+    """Return the ids of the tasks that have ended without a state update or a next node."""
+    return {task_id for task_id, channel, _ in checkpoint.pending_writes or () if channel == NO_WRITES_CHANNEL}
 
 
 def handler_questions(checkpoint: CheckpointTuple | None, tasks: Container[str]) -> list[Interrupt]:

@@ -18,10 +18,12 @@ from amends.errors import SagaNotFoundError
 from amends.langgraph._internals import (
     RESUME_CHANNEL,
     command_writes,
+    empty_tasks,
     handler_questions,
     hooks,
     is_by_id,
     is_supported,
+    routed_nodes,
     triggers,
 )
 from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
@@ -179,6 +181,10 @@ class Invocation:
             )
         state = await self.state(latest=True)
         await self.check_tasks(state)
+        for namespace, head in (await self._subgraph_heads(state)).items():
+            if (await self.thread.edits(namespace))[-1].checkpoint["id"] < head.checkpoint["id"]:
+                raise GraphRunError(f"subgraph {namespace!r} was forked outside run_graph; {TIME_TRAVEL}")
+            await self._check_edits(namespace)
         if RESUME_CHANNEL in command_writes(await self.thread.get("", checkpoint_of(state.config))):
             raise GraphRunError(
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
@@ -197,14 +203,32 @@ class Invocation:
         lost = lost_nodes(later, {task.id: task.name for task in state.tasks}) - set(self._graph.nodes)
         channels = cast("Any", self._graph).channels
         lost |= {each.node for name, each in triggers(later).items() if each.is_join and name not in channels}
-        if later is not None and SAGA_KEY not in later.metadata and (origin := await self.thread.origin()) is not None:
-            before = await self._graph.aget_state(origin.config)
-            waiting = Counter(task.name for task in before.tasks if task.result is None)
-            # A node's first entry in `versions_seen` is the only trace of `update_state(as_node=...)`.
-            replaced = later.checkpoint["versions_seen"].keys() - origin.checkpoint["versions_seen"].keys()
-            lost |= set(waiting - Counter([*replaced, *(task.name for task in state.tasks)]))
         if lost:
             raise lost_node_error(lost)
+        await self._check_edits("")
+
+    async def _check_edits(self, namespace: str) -> None:
+        """Refuse a graph or a subgraph from which `update_state` has dropped a task, or the result of one."""
+        lineage = await self.thread.edits(namespace)
+        if len(lineage) == 1:
+            return
+        waiting, tasks = Counter[str](), [(await self._graph.aget_state(each.config)).tasks for each in lineage]
+        for checkpoint, before in zip(lineage[1:], tasks[1:], strict=True):
+            waiting |= Counter(task.name for task in before if task.id not in empty_tasks(checkpoint))
+            waiting |= Counter(routed_nodes(command_writes(checkpoint)))
+        # A node's first entry in `versions_seen` is the only trace of `update_state(as_node=...)`.
+        replaced = lineage[0].checkpoint["versions_seen"].keys() - lineage[-1].checkpoint["versions_seen"].keys()
+        if lost := waiting - Counter([*replaced, *(task.name for task in tasks[0])]):
+            raise GraphRunError(
+                f"the graph was waiting for {', '.join(sorted(lost))}, whose task or result update_state has dropped; "
+                f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']}, as the node that ran before them or "
+                "with bulk_update_state as each of them, or abort the saga"
+            )
+
+    async def _subgraph_heads(self, state: StateSnapshot) -> dict[str, CheckpointTuple]:
+        """Return the last checkpoint that the saga wrote in each subgraph of the current superstep, by namespace."""
+        heads, current = await self.thread.heads(self._saga_id), checkpoint_of(state.config)
+        return {name: each for name, each in heads.items() if each.metadata.get("parents", {}).get("") == current}
 
     async def unknown_nodes(self) -> set[str]:
         return await self.thread.unknown_nodes(self._graph.nodes)
@@ -292,16 +316,14 @@ class Invocation:
             for option in ("interrupt_before", "interrupt_after")
         )
         waits = state.interrupts or after or (state.tasks and before)
-        self._input, self.stays_paused = None, bool(waits or await self._subgraph_waits(checkpoint_of(state.config)))
+        self._input, self.stays_paused = None, bool(waits or await self._subgraph_waits(state))
 
-    async def _subgraph_waits(self, checkpoint_id: str | None) -> bool:
+    async def _subgraph_waits(self, state: StateSnapshot) -> bool:
         """Whether a subgraph has not gone past its latest checkpoint, where it may have a breakpoint."""
         passed = await self.thread.notes(PASSED_NOTE)
         return any(
-            head.metadata.get("parents", {}).get("") == checkpoint_id
-            and head.metadata.get("source") != "input"
-            and [namespace, next_superstep(head)] not in passed
-            for namespace, head in (await self.thread.heads(self._saga_id)).items()
+            head.metadata.get("source") != "input" and [namespace, next_superstep(head)] not in passed
+            for namespace, head in (await self._subgraph_heads(state)).items()
         )
 
     async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:

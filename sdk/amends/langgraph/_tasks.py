@@ -554,9 +554,13 @@ class Tasks(GraphCallbackHandler):
         return set[str]().union(*map(self._records.claimed_by, await self._requesters_of(namespace, checkpoint_id)))
 
     async def _requesters_of(self, namespace: str, checkpoint_id: str) -> set[str]:
-        """Return the tasks that requested a step, and ran from a checkpoint or from its ancestors."""
-        lineage = {each.checkpoint["id"] async for each in self._thread.lineage(namespace, checkpoint_id)}
-        return {task for _, path in await self._read() for checkpoint, task in path.items() if checkpoint in lineage}
+        """Return the tasks that requested a step, and ran from a checkpoint or from its ancestors.
+
+        A task does not count if `update_state` has discarded its result and scheduled its node again.
+        """
+        restarted = await self._thread.restarted_nodes(namespace, checkpoint_id)
+        places = (place for _, path in await self._read() for place in path.items())
+        return {task for start, task in places if start in restarted and node_of(task) not in restarted[start]}
 
     async def _read(self) -> list[tuple[str, dict[str, str]]]:
         """Refresh the records. Return each requested step with the checkpoints and tasks that lead to it."""

@@ -135,6 +135,24 @@ class Thread:
             yield found
             current = None if found.metadata.get("source") == "input" else found.parent_config
 
+    async def edits(self, namespace: str) -> list[CheckpointTuple]:
+        """Return the latest checkpoints of `update_state`, newest first, and then the one that they have edited."""
+        found: list[CheckpointTuple] = []
+        async for each in self.lineage(namespace):
+            found.append(each)
+            if SAGA_KEY in each.metadata:
+                break
+        return found
+
+    async def restarted_nodes(self, namespace: str, checkpoint_id: str) -> dict[str, set[str]]:
+        """Map a checkpoint and each ancestor to its nodes that `update_state` has scheduled again."""
+        found, nodes = dict[str, set[str]](), set[str]()
+        async for each in self.lineage(namespace, checkpoint_id):
+            found[each.checkpoint["id"]] = nodes
+            is_edit = each.metadata.get("source") == "update"
+            nodes = nodes | {one.node for one in triggers(each).values() if one.is_ready} if is_edit else set[str]()
+        return found
+
     async def origin(self) -> CheckpointTuple | None:
         """Walk back from the latest checkpoint to one that names a saga. Those of `update_state` name none."""
         return await anext((each async for each in self.lineage() if SAGA_KEY in each.metadata), None)
@@ -188,7 +206,7 @@ def lost_nodes(checkpoint: CheckpointTuple | None, tasks: Mapping[str, str]) -> 
 
 def lost_node_error(nodes: Iterable[str]) -> GraphRunError:
     return GraphRunError(
-        f"the graph was waiting for {', '.join(sorted(nodes))}, which a changed graph or update_state has dropped; "
+        f"the graph was waiting for {', '.join(sorted(nodes))}, which a changed graph has dropped; "
         "restore the node, or abort the saga"
     )
 

@@ -323,3 +323,52 @@ async def test_subgraph_with_its_own_state_runs_each_call(shop, how):
             answer = Command(resume={run.interrupts[0].id: True}) if run.interrupts else None
             run = await shop.run(graph, answer, saga_id=saga_id)
     assert (run.status, sorted(shop.log)) == ("committed", ["cup", "tea"])
+
+
+async def edited_config(shop, graph, nested):
+    state = await graph.aget_state(shop.config, subgraphs=True)
+    return state.tasks[0].state.config if nested else state.config
+
+
+@pytest.mark.parametrize("checkpointer", [None, True])
+@pytest.mark.parametrize("route", ["goto", "send", "edge"])
+async def test_update_state_on_a_subgraph_keeps_its_approval_or_is_refused(shop, checkpointer, route):
+    plan = {"goto": Command(goto="ask"), "send": Command(goto=Send("ask", {})), "edge": None}[route]
+    builder = StateGraph(State).add_node("plan", lambda _: plan).add_node("ask", asks).add_edge(START, "plan")
+    builder = builder.add_edge("plan", "ask") if route == "edge" else builder
+    await shop.start(graph := shop.chain(builder.compile(checkpointer), buys("tea")))
+    await graph.aupdate_state(await edited_config(shop, graph, nested=True), {"notes": ["note"]})
+    if route == "edge":
+        assert (await shop.run(graph, None)).status == "paused"
+        run = await shop.run(graph, YES)
+        assert (run.status, run.values["notes"]) == ("committed", ["note", "tea"])
+    else:
+        with pytest.raises(GraphRunError, match="waiting for ask"):
+            await shop.run(graph, None)
+        assert (await shop.is_open(), shop.log) == (True, [])
+
+
+@pytest.mark.parametrize("nested", [False, True])
+@pytest.mark.parametrize("second", ["tea", "cup"])
+async def test_update_state_does_not_lose_a_finished_branch(shop, nested, second):
+    choices = iter(["tea", second])
+
+    async def reserves(state):
+        await buy(next(choices))
+
+    builder = StateGraph(State).add_sequence([("plan", lambda _: None), reserves, ("ship", buys("box"))])
+    graph = (
+        builder.add_node(asks).add_edge(START, "plan").add_edge("plan", "asks").compile(None if nested else shop.saver)
+    )
+    await shop.start(graph := shop.chain(graph) if nested else graph)
+    paused = await edited_config(shop, graph, nested)
+    await graph.aupdate_state(paused, {"notes": ["note"]}, as_node="asks")
+    with pytest.raises(GraphRunError, match="waiting for reserves"):
+        await shop.run(graph, None)
+    await graph.aupdate_state(paused, {"notes": ["note"]}, as_node="plan")
+    await shop.run(graph, None)
+    run = await shop.run(graph, YES)
+    if second == "tea":
+        assert (run.status, shop.log) == ("committed", ["tea", "box"])
+    else:
+        assert_dropped(shop, run, "tea")
