@@ -39,6 +39,8 @@ class Attempt:
 
     Attributes:
         place: Names the task, as `task` does, but without the ids that change when a subgraph restarts as a whole.
+        steps: The steps whose results the attempt has got, each with the runnable that called it.
+        sources: The runnable that has made each `@task` call or resumed each subgraph, by namespace.
         children: The last attempt of each task that ran directly inside this one.
         unfinished: For each task, this one or one inside it, the reason why the graph must not continue.
         left: The namespace and the last superstep of each subgraph that a handoff or an error has ended.
@@ -59,7 +61,8 @@ class Attempt:
     parent: Attempt | None
     arguments: str | None = None
     place: str = ""
-    steps: set[str] = field(default_factory=set[str])
+    steps: dict[str, UUID | None] = field(default_factory=dict[str, UUID | None])
+    sources: dict[str, UUID | None] = field(default_factory=dict[str, UUID | None])
     calls: dict[str, str] = field(default_factory=dict[str, str])
     children: dict[str, Attempt] = field(default_factory=dict[str, Any])
     resumed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])

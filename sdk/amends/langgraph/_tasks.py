@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID, uuid4
 
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.callbacks import GraphCallbackHandler
@@ -54,6 +55,7 @@ from amends.langgraph._reasons import (
     dropped_error,
 )
 from amends.langgraph._records import Record, Records, node_of
+from amends.langgraph._retries import Runs
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
 if TYPE_CHECKING:
@@ -104,8 +106,7 @@ class Tasks(GraphCallbackHandler):
         self._plain_runs = set[UUID | None]()
         self._inputs: dict[UUID | None, str] = {}
         self._subgraph_counts: dict[str, int] = {}
-        self._parents: dict[UUID | None, UUID | None] = {}
-        self._failed = set[UUID | None]()
+        self._tree = Runs()
         self._holders: dict[str, set[UUID | None]] = {}
         self._graph_callers: dict[str, Attempt] = {}
         self._notes: dict[tuple[str, tuple[object, ...]], bool] = {}
@@ -135,7 +136,7 @@ class Tasks(GraphCallbackHandler):
         if run_id in self._runs or run_id == self._root:
             return
         metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), self._parent(details)
-        task, attempt = metadata.get(TASK_KEY), self._runs.get(parent)
+        task, attempt, call = metadata.get(TASK_KEY), self._runs.get(parent), starting_call()
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
             attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt))
             if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
@@ -152,21 +153,27 @@ class Tasks(GraphCallbackHandler):
             self._plain_runs.add(run_id)
         elif attempt is not None and not isinstance(inputs, Command | None):  # it may be a subgraph
             self._inputs[run_id] = self._digest(_without_managed_keys(inputs))
-            resume_only_own_call(starting_call(), attempt.task)
+            resume_only_own_call(call, attempt.task)
         self._enter(run_id, parent, attempt, self._tool_calls.get(parent))
+        if attempt is not None and attempt.run_id != run_id:
+            runnable = call.get("self")
+            job = (id(runnable), details.get("name"), self._inputs.get(run_id))
+            self._tree.start(run_id, job, details, runnable)
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = self._parent(details)
         if (attempt := self._runs.get(parent)) is not None:
             attempt.tools.add(run_id)
-        call = self._tool_calls.get(parent)
-        if call_id := details.get("tool_call_id"):
-            call = ToolCall(call_id, self._digest([serialized.get("name"), details.get("inputs") or input_str]))
-        self._enter(run_id, parent, attempt, call)
+        digest = self._digest([serialized.get("name"), details.get("inputs") or input_str])
+        call_id = details.get("tool_call_id")
+        self._enter(run_id, parent, attempt, ToolCall(call_id, digest) if call_id else self._tool_calls.get(parent))
+        self._tree.start(run_id, call_id or digest, details)
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) is not None:
             attempt.tools.discard(run_id)
+        if isinstance(output, ToolMessage) and output.status == "error":
+            self._tree.failed.add(run_id)
 
     def on_question(self, question: object) -> object:
         """Return the answer for an `interrupt()`, or note that it is about to raise."""
@@ -187,7 +194,7 @@ class Tasks(GraphCallbackHandler):
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
         if (caller := self._runs.get(_run_id())) is not None:
-            self._callers[task] = caller
+            self._callers[task], caller.sources[task] = caller, _run_id()
             caller.calls[task] = digest = self._digest(arguments)
             replayed = {each.arguments for each in self._records.last(task) if not each.failed}
             if replayed - {digest} and (USED_NOTE, (caller.task, task)) in self._notes:
@@ -203,6 +210,7 @@ class Tasks(GraphCallbackHandler):
             return
         self._use_subgraph(attempt, namespace := "|".join(event.checkpoint_ns))
         attempt.resumed.append((namespace, event.checkpoint_id))
+        attempt.sources[namespace] = event.run_id
         if event.run_id in self._plain_runs:  # its answer replaces a stored one
             self._note(PLAIN_NOTE, event.checkpoint_id)
         elif (PLAIN_NOTE, (event.checkpoint_id,)) in self._notes:
@@ -224,7 +232,7 @@ class Tasks(GraphCallbackHandler):
         if (attempt := self._runs.get(run_id)) is None:
             return
         if not isinstance(error, ParentCommand):
-            self._failed.add(run_id)
+            self._tree.failed.add(run_id)
         codes = (frame.f_code for frame, _ in walk_tb(error.__traceback__))
         if isinstance(error, KeyError | RuntimeError) and interrupt.__code__ in list(codes)[-2:]:
             self._refuse(attempt, DETACHED.format("interrupt() in {}"))
@@ -261,7 +269,7 @@ class Tasks(GraphCallbackHandler):
         self._check_not_asked()
         self._use_inputs(attempt)
         other, self._paths[step] = self._paths.get(step, path), path
-        if are_parallel(path, other):
+        if are_parallel(path, other) and all(map(self._tree.counts, self._holders.get(step, ()))):
             raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
         # A `@task` shares its caller's checkpoint, and the caller stands for it here.
         places = {each.checkpoint_id: each.task for each in reversed(path)}
@@ -275,14 +283,11 @@ class Tasks(GraphCallbackHandler):
 
     async def claim(self, step: str, attempt: Attempt) -> None:
         """Give a step to the attempt that got its result, unless the graph has come back to the step's name."""
-        attempt.steps.add(step)
-        runs, run_id = {cast("UUID | None", each.run_id) for each in attempt.nesting}, _run_id()
-        while run_id in self._parents:
-            runs.add(run_id)
-            run_id = self._parents[run_id]
+        attempt.steps[step] = _run_id()
+        runs = {*(each.run_id for each in attempt.nesting), *self._tree.path(_run_id())}
         # Only the retry of a runnable that has failed may repeat a step of this run.
         earlier, self._holders[step] = self._holders.get(step), runs
-        if (earlier and not earlier & self._failed) or await self._is_finished(step, attempt):
+        if (earlier and not earlier & self._tree.failed) or await self._is_finished(step, attempt):
             raise self._refuse(attempt, REPEATED.format(step))
 
     def discard(self, step: str) -> None:
@@ -324,16 +329,25 @@ class Tasks(GraphCallbackHandler):
     async def _is_finished(self, step: str, attempt: Attempt) -> bool:
         """Whether a task that has succeeded, in any run, claims the step and leads to this attempt."""
         own = {each.task for each in attempt.nesting}
-        if any(self._records.finished_calls(each.calls, step) - own for each in attempt.nesting):
+        if any(self._records.finished_calls(self._calls(each), step) - own for each in attempt.nesting):
             return True
         if not (holders := self._records.finished_with(step) - own):
             return False
         earlier = await self._requesters_of("", self._paths[step][0].checkpoint_id)
         for caller, each in pairwise(attempt.nesting):
             earlier |= {node.task for node in caller.nodes(each.parent_run_id) if node.superstep < each.superstep}
-        for namespace, checkpoint_id in [resumed for each in attempt.nesting for resumed in each.resumed]:
+        for namespace, checkpoint_id in [resumed for each in attempt.nesting for resumed in self._resumed(each)]:
             earlier |= await self._requesters_of(namespace, checkpoint_id)
         return bool(holders & earlier)
+
+    def _calls(self, attempt: Attempt) -> dict[str, str]:
+        """Return the attempt's `@task` calls, without those of a runnable that was replaced."""
+        calls = attempt.calls.copy()
+        return {task: each for task, each in calls.items() if self._tree.counts(attempt.sources.get(task))}
+
+    def _resumed(self, attempt: Attempt) -> list[tuple[str, str]]:
+        """Return the checkpoints that the attempt has resumed, without those of a runnable that was replaced."""
+        return [each for each in attempt.resumed if self._tree.counts(attempt.sources.get(each[0]))]
 
     def _use_subgraph(self, caller: Attempt, namespace: str) -> None:
         """Refuse a namespace that another task still needs. With `checkpointer=True`, it has no task ids."""
@@ -382,7 +396,7 @@ class Tasks(GraphCallbackHandler):
 
     def _parent(self, details: dict[str, Any]) -> UUID | None:
         """Return the run that starts a runnable. The event names none if the config has replaced the callbacks."""
-        parent: UUID | None = details.get("parent_run_id")
+        parent = self._tree.parent(details.get("parent_run_id"), _run_id())
         return parent if parent in self._runs or parent == self._root else _run_id()
 
     def _refuse(self, attempt: Attempt, reason: str) -> GraphRunError:
@@ -418,7 +432,8 @@ class Tasks(GraphCallbackHandler):
 
     def _enter(self, run_id: UUID, parent: UUID | None, attempt: Attempt | None, tool_call: ToolCall | None) -> None:
         if attempt is not None:
-            self._runs[run_id], self._parents[run_id] = attempt, parent
+            self._runs[run_id] = attempt
+            self._tree.add(run_id, parent)
             if tool_call and attempt.run_id != run_id:
                 self._tool_calls[run_id] = tool_call
 
@@ -482,8 +497,10 @@ class Tasks(GraphCallbackHandler):
 
     async def _store(self, attempt: Attempt) -> None:
         children = {task: each.number for task, each in attempt.children.items() if task not in attempt.calls}
-        steps = attempt.steps.union(*map(self._records.claimed_by, children))
-        for namespace, checkpoint_id in attempt.resumed:
+        steps = {step for step, run_id in attempt.steps.items() if self._tree.counts(run_id)}
+        kept = (task for task in children if self._tree.counts(attempt.children[task].run_id))
+        steps = steps.union(*map(self._records.claimed_by, kept))
+        for namespace, checkpoint_id in self._resumed(attempt):
             steps |= await self._claims_of(namespace, checkpoint_id)
         attempt.number = 1 + max((each.number for each in self._records.last(attempt.task)), default=0)
         inherited = (
@@ -497,7 +514,7 @@ class Tasks(GraphCallbackHandler):
             [attempt.nesting[0].superstep, attempt.superstep],
             attempt.arguments,
             not isinstance(attempt.error, ParentCommand | None),
-            attempt.calls,
+            self._calls(attempt),
             [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
             children,
             [*refusals, *attempt.unfinished.values(), *inherited, *[each async for each in self._skipped(attempt)]],

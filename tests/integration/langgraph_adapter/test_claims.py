@@ -1,11 +1,13 @@
 """A saga commits only the steps that the final state descends from, and only if no waiting node was lost (S3, S4)."""
 
 import asyncio
+from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage
 from langchain_core.runnables import RunnableLambda
+from langchain_core.tools import ToolException, tool
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -13,7 +15,7 @@ from langgraph.types import Command, Send, interrupt
 
 from amends.langgraph import GraphRunError, _turns, current_saga
 from amends.langgraph._saga import GraphSaga
-from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys
+from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys, fails
 from tests.integration.langgraph_adapter.test_graphs import RETRY, order
 from tests.integration.langgraph_adapter.test_threads import NO, YES
 from tests.support.client.orders import Item, take
@@ -372,3 +374,64 @@ async def test_update_state_does_not_lose_a_finished_branch(shop, nested, second
         assert (run.status, shop.log) == ("committed", ["tea", "box"])
     else:
         assert_dropped(shop, run, "tea")
+
+
+@pytest.mark.parametrize("second", ["tea", "cup"])
+@pytest.mark.parametrize("how", ["runnable", "subgraph", "resumed", "task", "fallback", "loop", "tool", "tool_message"])
+async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, second):
+    choices, errors = iter(["tea", second]), [ToolException()]
+
+    async def chooses(state):
+        await buy(next(choices))
+
+    async def flaky(state):
+        if errors:
+            raise errors.pop()
+
+    async def whole(state):
+        await (task(chooses) if how == "task" else chooses)(state)
+        await flaky(state)
+
+    async def loops(state):
+        with suppress(ToolException):
+            await subgraph.ainvoke(state)
+        await subgraph.ainvoke(state)
+
+    async def repeats(request, execute):
+        with suppress(ToolException):
+            await execute(request)
+        return await execute(request)
+
+    @tool
+    async def book():
+        """Book something."""
+        await whole({})
+
+    book.handle_tool_error = how == "tool_message"
+    subgraph = shop.chain(chooses, *[asks] * (how == "resumed"), flaky, subgraph=True)
+    retry = {"retry_if_exception_type": (ToolException,), "wait_exponential_jitter": False}
+    node = {
+        "subgraph": subgraph.with_retry(**retry),
+        "resumed": subgraph.with_fallbacks([RunnableLambda(whole)], exceptions_to_handle=(ToolException,)),
+        "fallback": RunnableLambda(whole).with_fallbacks([RunnableLambda(chooses)]).with_config(run_name="either"),
+        "loop": loops,
+        **dict.fromkeys(["tool", "tool_message"], ToolNode([book], awrap_tool_call=repeats)),
+    }.get(how, RunnableLambda(whole).with_retry(**retry))
+    given = {"messages": [AIMessage("", tool_calls=[{"name": "book", "args": {}, "id": "1"}])]}
+    run = await shop.run(graph := shop.chain(node), given)
+    run = await shop.run(graph, YES) if how == "resumed" else run
+    if second == "tea":
+        assert (run.status, shop.log, errors) == ("committed", ["tea"], [])
+    else:
+        assert_dropped(shop, run, "tea")
+
+
+async def test_node_that_handles_the_error_of_a_subgraph_keeps_its_steps(shop):
+    first, second = shop.chain(buys("tea"), fails, subgraph=True), shop.chain(buys("cup"), subgraph=True)
+
+    async def handles(state):
+        with suppress(KeyError):
+            await first.ainvoke(state)
+        await second.ainvoke(state)
+
+    assert ((await shop.start(shop.chain(handles))).status, shop.log) == ("committed", ["tea", "cup"])

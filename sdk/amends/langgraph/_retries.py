@@ -1,0 +1,67 @@
+"""Finds the failed runnables that a retry or a fallback has replaced within one task.
+
+A node that handles an error keeps the steps before it. A retry or a fallback does the same job again, so the steps of
+the failed run count only if the new run calls them too.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from langchain_core.runnables import RunnableWithFallbacks
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterator, Mapping
+    from uuid import UUID
+
+RETRY_TAG = "retry:attempt:"
+"""`with_retry` tags each run after the first with this prefix."""
+
+
+class Runs:
+    """The tree of the runnables and tools that run inside tasks.
+
+    Attributes:
+        failed: The runs that have raised an error or returned a tool's error message.
+    """
+
+    def __init__(self) -> None:
+        self.failed = set["UUID | None"]()
+        self._parents: dict[UUID | None, UUID | None] = {}
+        self._children: dict[UUID | None, dict[UUID, Hashable]] = {}
+        self._fallbacks, self._replaced = set["UUID | None"](), set["UUID | None"]()
+
+    def add(self, run_id: UUID, parent: UUID | None) -> None:
+        self._parents[run_id] = parent
+
+    def start(self, run_id: UUID, job: Hashable, details: Mapping[str, Any], runnable: object = None) -> None:
+        """Let a run replace its failed siblings that had the same job.
+
+        Args:
+            run_id: A run that was added.
+            job: A runnable with its input, or the id of a tool call.
+            details: The arguments of the start event.
+            runnable: The object that runs, if it is known.
+        """
+        parent = self._parents.get(run_id)
+        if isinstance(runnable, RunnableWithFallbacks) or details.get("name") == RunnableWithFallbacks.__name__:
+            self._fallbacks.add(run_id)
+        replaces_all = parent in self._fallbacks or any(tag.startswith(RETRY_TAG) for tag in details.get("tags") or ())
+        siblings = self._children.setdefault(parent, {})
+        failed = ((each, its) for each, its in siblings.copy().items() if each in self.failed)
+        self._replaced.update([each for each, its in failed if replaces_all or its == job])
+        siblings[run_id] = job
+
+    def parent(self, reported: UUID | None, current: UUID | None) -> UUID | None:
+        """Return the parent of a new run. `with_fallbacks` reports its own parent for the runnables that it invokes."""
+        return current if current in self._fallbacks and self._parents[current] == reported else reported
+
+    def path(self, run_id: UUID | None) -> Iterator[UUID | None]:
+        """Yield a run and its ancestors."""
+        while run_id in self._parents:
+            yield run_id
+            run_id = self._parents[run_id]
+
+    def counts(self, run_id: UUID | None) -> bool:
+        """Whether nothing has replaced a run or one of its ancestors."""
+        return self._replaced.isdisjoint(self.path(run_id))
