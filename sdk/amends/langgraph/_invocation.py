@@ -41,19 +41,19 @@ from amends.langgraph._thread import (
 from amends.langgraph._turns import Turn
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Generator
+    from collections.abc import AsyncGenerator, Generator, Iterable
     from datetime import timedelta
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
-    from langgraph.types import StateSnapshot
+    from langgraph.types import Interrupt, StateSnapshot
 
     from amends._client.client import SagaClient
     from amends.v1.saga_pb2 import Saga
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
-FINAL_NOTE = "amends_final"
+FINAL_NOTE, RETURNED_NOTE = "amends_final", "amends_returned"
 INVALID_STATE = (ValueError, TypeError)
 """What `aget_state` raises if the stored state does not fit the next node's Pydantic model or dataclass."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
@@ -63,6 +63,13 @@ class _Answer(NamedTuple):
     slot: str
     digest: str
     value: object
+
+
+class Pause(NamedTuple):
+    """The saga's latest checkpoint in any subgraph, and the ids of the pending questions."""
+
+    checkpoint_id: str
+    questions: list[str]
 
 
 class Invocation:
@@ -141,7 +148,11 @@ class Invocation:
 
     @asynccontextmanager
     async def turn(self, client: SagaClient, wait: timedelta | None) -> AsyncGenerator[None]:
-        """Wait until no other call for the saga runs. A plain answer is for the question that waits before that."""
+        """Wait until no other call for the saga runs.
+
+        A plain answer is for the question that waits before that. If no call has returned that question, the answer is
+        for an earlier one, and its first call has failed.
+        """
 
         async def saga_is_open() -> bool:
             return is_open(await client.get(self._saga_id))
@@ -149,13 +160,25 @@ class Invocation:
         resume = None if self._starts or self._input is None else self._input.resume
         if resume is not None:
             with suppress(*INVALID_STATE):  # no question waits, and the saga may have an outcome to report
-                self._shown = [each.id for each in (await self.state(latest=True)).interrupts]
+                pending = [each.id for each in (await self.state(latest=True)).interrupts]
+                returned = {key for _, questions in await self.thread.notes(RETURNED_NOTE) for key in questions}
+                self._shown = pending if returned.intersection(pending) else []
         async with self._turn.take(saga_is_open, wait):
             if not self._turn.is_start:
                 self._own = await self.thread.latest_of(self._saga_id)
             if resume is not None and self._turn.overlapped:
                 await self._check_first(_answers_by_id(resume, self._shown))  # the saga may have ended
             yield
+
+    async def note_returned(self, pause: Pause) -> None:
+        """Record that the caller gets a pause. Until then, a plain answer or None cannot be meant for it."""
+        await self.thread.note(RETURNED_NOTE, str(pause), list(pause))
+
+    async def pause(self, interrupts: Iterable[Interrupt]) -> Pause:
+        """Identify the pause at which the saga's last run has stopped."""
+        heads = (await self.thread.heads(self._saga_id)).values()
+        latest = max((each.checkpoint["id"] for each in heads), default="")
+        return Pause(latest, sorted(each.id for each in interrupts))
 
     def check_saga(self, saga: Saga) -> None:
         """Refuse a saga that another thread or input began. One from `client.attach` has no labels to compare."""
@@ -190,11 +213,16 @@ class Invocation:
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
                 "call update_state(config, None) and resume with None to get the questions again"
             )
+        pause = await self.pause(state.interrupts)
+        returned = [Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
         if self._starts or (self._input is None and self._turn.overlapped):
             await self._repeat(state)
-        elif self._input is not None and self._input.resume is not None:
+        elif self._input is None:
+            if all(each.checkpoint_id != pause.checkpoint_id for each in returned):  # the call continues after a crash
+                self.stays_paused = await self._may_be_at_breakpoint(state)
+        elif self._input.resume is not None:
             await self._claim_answers(state, self._input)
-        elif self._input is not None and await self._is_applied(state, self._input, []):
+        elif await self._is_applied(state, self._input, []):
             await self._repeat(state)
 
     async def check_tasks(self, state: StateSnapshot) -> None:
@@ -311,12 +339,15 @@ class Invocation:
 
     async def _repeat(self, state: StateSnapshot) -> None:
         """A repeated call continues a crashed run, but is no approval: None would pass a breakpoint."""
+        self._input, self.stays_paused = None, bool(state.interrupts) or await self._may_be_at_breakpoint(state)
+
+    async def _may_be_at_breakpoint(self, state: StateSnapshot) -> bool:
         before, after = (
-            self._options.get(option) or getattr(self._graph, f"{option}_nodes", None)
+            self._options.get(option) or getattr(self._graph, f"{option}_nodes", ())
             for option in ("interrupt_before", "interrupt_after")
         )
-        waits = state.interrupts or after or (state.tasks and before)
-        self._input, self.stays_paused = None, bool(waits or await self._subgraph_waits(state))
+        waits = after or any(before == "*" or task.name in before for task in state.tasks)
+        return bool(waits and not state.interrupts) or await self._subgraph_waits(state)
 
     async def _subgraph_waits(self, state: StateSnapshot) -> bool:
         """Whether a subgraph has not gone past its latest checkpoint, where it may have a breakpoint."""
@@ -340,8 +371,8 @@ class Invocation:
             given[""] = digests[""] if digests.get("") in given.values() else ""
         if any(key not in asked and given.get(key) != digest for key, digest in digests.items()):
             raise GraphRunError(
-                "no interrupt waits for this answer: another run has answered it, or run_graph has not asked it since "
-                "update_state; resume with None to get the pending questions"
+                "no interrupt waits for this answer: another run has answered it, or run_graph has not returned it "
+                "since a crash or update_state; resume with None to get the pending questions"
             )
         if not (fresh := {key: answers[key] for key in pending if key in answers}):
             await self._repeat(state)

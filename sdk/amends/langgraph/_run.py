@@ -136,7 +136,11 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
     )
     async with invocation.turn(client, wait_timeout), GraphSaga(attached, invocation.thread) as saga:
         ending = _Ending(sorted({*required_steps, *invocation.recorded(REQUIRED_KEY).split()}), pivot, then)
-        return await _run(saga, invocation, ending)
+        run = await _run(saga, invocation, ending)
+        pause = await invocation.pause(run.interrupts) if run.outcome is None else None
+    if pause is not None:  # as late as possible, because nothing shows whether a killed call has returned
+        await invocation.note_returned(pause)
+    return run
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,9 @@
 """A saga passes an interrupt or a breakpoint only with its own answer, and an answer counts once."""
 
 import asyncio
+from unittest.mock import patch
 
+import grpc
 import pytest
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
@@ -9,7 +11,9 @@ from langgraph.errors import GraphInterrupt
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
+from amends import CoordinatorUnavailableError
 from amends.langgraph import GraphRunError
+from amends.langgraph._saga import GraphSaga
 from tests.integration.langgraph_adapter.nodes import State, asks, buys, fails
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
@@ -243,3 +247,41 @@ async def crash(run, event):
     await event.wait()
     crashed.cancel()
     await asyncio.wait([crashed])
+
+
+@pytest.mark.parametrize("failure", ["outage", "crash"])
+@pytest.mark.parametrize("second", ["question", "same_node", "parallel", "breakpoint", "subgraph_breakpoint"])
+async def test_repeated_resume_does_not_pass_a_pause_that_no_call_has_returned(shop, failure, second):
+    def asks_twice(state):
+        interrupt("reserve?")
+        interrupt("approve?")
+
+    fork = StateGraph(State).add_node("a", asks).add_node("b", asks).add_edge(START, "a").add_edge(START, "b")
+    stops = shop.chain(lambda _: None, buys("tea"), subgraph=second != "breakpoint", interrupt_before="*")
+    graph = {
+        "question": shop.chain(asks, asks, buys("tea")),
+        "same_node": shop.chain(asks_twice, buys("tea")),
+        "parallel": shop.chain(asks, fork.compile(), buys("tea")),
+        "subgraph_breakpoint": shop.chain(stops) if second != "breakpoint" else None,
+    }.get(second, stops)
+    given, stopped = None if "breakpoint" in second else YES, asyncio.Event()
+
+    async def read(_):
+        stopped.set()
+        if failure == "crash":
+            await asyncio.Event().wait()
+        raise CoordinatorUnavailableError("down", reason="NO_COORDINATOR", status_code=grpc.StatusCode.UNAVAILABLE)
+
+    await shop.start(graph)
+    with patch.object(GraphSaga, "read", read):
+        if failure == "crash":
+            await crash(shop.run(graph, given), stopped)
+        else:
+            with pytest.raises(CoordinatorUnavailableError):
+                await shop.run(graph, given)
+    with pytest.raises(GraphRunError, match="no interrupt waits"):
+        await shop.run(graph, Command(resume=False))
+    run = await shop.run(graph, given)
+    assert (run.status, shop.log) == ("paused", [])
+    given = Command(resume={each.id: True for each in run.interrupts}) if second == "parallel" else given
+    assert ((await shop.run(graph, given)).status, shop.log) == ("committed", ["tea"])
