@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID, uuid4
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import ToolMessage
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.callbacks import GraphCallbackHandler
@@ -44,6 +44,7 @@ from amends.langgraph._reasons import (
     DETACHED,
     JOINS,
     NOT_AWAITED,
+    OUT_OF_STEPS,
     REPEATED,
     REUSED,
     SEPARATE,
@@ -69,6 +70,8 @@ PLAIN_NOTE, READ_NOTE = "amends_plain_answer", "amends_read"
 INPUT_NOTE, USED_NOTE = "amends_subgraph_input", "amends_used_input"
 MANAGED_KEYS = ("remaining_steps", "is_last_step")
 """LangGraph computes these state keys again in each run."""
+OUT_OF_STEPS_REPLY = "Sorry, need more steps to process this request."
+"""`create_react_agent` documents that it ends with this message at the recursion limit, and raises nothing."""
 
 ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
 """Set when `interrupt()` raises. Later code of the same function sees it, and parallel code does not."""
@@ -220,6 +223,8 @@ class Tasks(GraphCallbackHandler):
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) and attempt.run_id in (run_id, details.get("parent_run_id")):
             attempt.routes |= _routes(outputs)  # the node's result, or that of its conditional edge
+            if _is_out_of_steps(outputs):
+                self._refuse(attempt, OUT_OF_STEPS)
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
@@ -630,6 +635,14 @@ def _without_managed_keys(state: object) -> object:
     elif not isinstance(state, dict):
         return state
     return {key: value for key, value in cast("dict[object, object]", state).items() if key not in MANAGED_KEYS}
+
+
+def _is_out_of_steps(result: object) -> bool:
+    match result:
+        case {"messages": [AIMessage(content=content)]}:
+            return content == OUT_OF_STEPS_REPLY
+        case _:
+            return False
 
 
 def _routes(result: object) -> set[str]:

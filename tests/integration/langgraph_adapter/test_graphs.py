@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import grpc
 import pytest
+from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
@@ -14,7 +15,7 @@ from langgraph.cache.memory import InMemoryCache
 from langgraph.errors import GraphRecursionError
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
-from langgraph.prebuilt import ToolNode
+from langgraph.prebuilt import ToolNode, create_react_agent
 from langgraph.types import CachePolicy, Command, RetryPolicy, Send, interrupt
 
 from amends import CoordinatorUnavailableError, Retry, StepNameInUseError, StepRejected
@@ -377,3 +378,22 @@ async def test_functional_api(shop, second, status):
     assert (await shop.run(workflow, ["tea", "cup"])).status == "paused"
     run = await shop.run(workflow, Command(resume=True))
     assert (run.status, shop.names("s")) == (status, ["box", "cup", "tea"] if second == "box" else [])
+
+
+class ScriptedModel(GenericFakeChatModel):
+    def bind_tools(self, *_, **__):
+        return self
+
+
+@pytest.mark.filterwarnings("ignore:create_react_agent")
+@pytest.mark.parametrize("nested", [False, True])
+@pytest.mark.parametrize(("limit", "left"), [(4, []), (8, ["a", "b"])])
+async def test_react_agent_at_the_recursion_limit_rolls_back(shop, nested, limit, left):
+    replies = [model("order", **{item: item})({})["messages"][0] for item in "ab"]
+    agent = create_react_agent(
+        ScriptedModel(messages=iter([*replies, "done"])), [order], checkpointer=None if nested else shop.saver
+    )
+    config = {**shop.config, "recursion_limit": limit}
+    run = await shop.run(shop.chain(agent) if nested else agent, {"messages": ["hi"]}, config)
+    assert (run.status, shop.names("s"), "a" in shop.log) == ("committed" if left else "compensated", left, True)
+    assert left or "raise recursion_limit" in str(run.error)
