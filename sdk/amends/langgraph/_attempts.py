@@ -84,6 +84,11 @@ class Attempt:
         return self.task.rpartition("|")[0]
 
     @property
+    def prefixes(self) -> tuple[str, str]:
+        """The prefixes of the keys of this task and of the tasks inside it."""
+        return f"{self.place} ", f"{self.place}|"
+
+    @property
     def is_caught(self) -> bool:
         """Whether `error` has since been raised in the user's code. LangGraph drops it if nobody awaits the task."""
         frames = [frame for frame, _ in walk_tb(None if self.error is None else self.error.__traceback__)]

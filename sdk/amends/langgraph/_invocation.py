@@ -93,6 +93,8 @@ class Invocation:
         self._input: Any = given
         self._shown: list[str] = []
         self._fresh: dict[str, object] = {}
+        self._pending: tuple[Interrupt, ...] = ()
+        self._is_returned = False
         self._own: CheckpointTuple | None = None
         with _as_root_graph():
             self._merged = merge_configs(graph.config, config)
@@ -215,6 +217,7 @@ class Invocation:
             )
         pause = await self.pause(state.interrupts)
         returned = [Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
+        self._pending, self._is_returned = state.interrupts, pause in returned
         if self._starts or (self._input is None and self._turn.overlapped):
             await self._repeat(state)
         elif self._input is None:
@@ -279,7 +282,9 @@ class Invocation:
         accepted = {*self._fresh, *(slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE))}
         stored = {key: each for key, each in (await self._answers()).items() if each.slot in accepted}
         answers = {key: self._fresh.get(each.slot, each.value) for key, each in stored.items()}  # keeps a tuple a tuple
-        await tasks.questions.recall(self.thread, answers, list(self._fresh))
+        # Only a resume without an answer, from a caller who has seen the questions, lets a node withdraw its question.
+        withdraws = self._is_returned and all(each.id not in answers for each in self._pending)
+        await tasks.questions.recall(self.thread, answers, list(self._fresh), () if withdraws else self._pending)
         ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": tasks.handlers}
         given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
         options = {**self._options, "durability": "async" if given in (None, "exit") else given}

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from amends.langgraph._internals import interrupt_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
+
+    from langgraph.types import Interrupt
 
     from amends.langgraph._thread import Thread
 
@@ -36,16 +38,32 @@ class Questions:
         self._answers: dict[str, object] = {}
         self._first: dict[str, FirstAsked] = {}
         self._delivered, self._fresh = set[str](), list[str]()
+        self._held: dict[str, Interrupt] = {}
 
-    async def recall(self, thread: Thread, answers: dict[str, object], fresh: list[str]) -> None:
-        """Read what earlier runs asked. `answers` is by interrupt id, and `fresh` has the slots that this run fills."""
-        self._fresh = fresh
+    async def recall(
+        self, thread: Thread, answers: dict[str, object], fresh: list[str], held: Iterable[Interrupt]
+    ) -> None:
+        """Read what earlier runs asked.
+
+        Args:
+            thread: Has the notes of those runs.
+            answers: The answers by interrupt id.
+            fresh: The slots that this run fills.
+            held: The pending questions that must stay pending unless they have an answer.
+        """
+        self._fresh, pending = fresh, {each.id: each for each in held}
         self._delivered = {key for (key,) in await thread.notes(DELIVERED_NOTE)}
         for asked, task, key, number, *first in await thread.notes(QUESTION_NOTE):
             self._first[key] = FirstAsked(*first)
             self._numbers.setdefault(task, {})[key] = number
             if asked in answers:
                 self._answers[key] = answers[asked]
+            elif asked in pending:
+                self._held[key] = pending[asked]
+
+    def held(self, *prefixes: str) -> list[Interrupt]:
+        """Return the questions that must stay pending, among the keys with a prefix."""
+        return [each for key, each in self._held.items() if key.startswith(prefixes) and key not in self._answers]
 
     def accept(self) -> None:
         """Keep this run's answers for later runs."""

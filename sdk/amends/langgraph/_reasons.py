@@ -25,6 +25,7 @@ SEPARATE = (
 )
 DETACHED = "{} ran without its node's config, or after its node had ended; pass the node's config, and await the call"
 UNDELIVERED = "{} restarted and did not ask again, so it would ignore its answer; ask on each run, or resume with None"
+VANISHED = "{} restarted, and failed or handed off before its pending question had an answer; ask first on each run"
 CHANGED_INPUT = (
     "{} restarted and passed other input to a subgraph or @task, which keeps the answers and steps of its first input; "
     "compute the input in an earlier node, call in a fixed order, and pass only values that the checkpointer can store"

@@ -53,6 +53,7 @@ from amends.langgraph._reasons import (
     UNDELIVERED,
     UNKNOWN,
     UNREAD,
+    VANISHED,
     dropped_error,
 )
 from amends.langgraph._records import Record, Records, node_of
@@ -225,6 +226,10 @@ class Tasks(GraphCallbackHandler):
             attempt.routes |= _routes(outputs)  # the node's result, or that of its conditional edge
             if _is_out_of_steps(outputs):
                 self._refuse(attempt, OUT_OF_STEPS)
+            if attempt.run_id == run_id and (held := self.questions.held(*attempt.prefixes)):
+                # The task has restarted for another task's answer, and has not asked again.
+                self.on_chain_error(error := GraphInterrupt(held), run_id=run_id)
+                raise error
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
@@ -458,6 +463,8 @@ class Tasks(GraphCallbackHandler):
             if error is not None:
                 attempt.error, attempt.frames = error, len(list(walk_tb(error.__traceback__)))
                 attempt.routes |= _routes(cast("Any", error).args) if isinstance(error, ParentCommand) else set()
+                if self.questions.held(*attempt.prefixes):
+                    attempt.unfinished.setdefault(attempt.task, VANISHED.format(node_of(attempt.task)))
                 if attempt.tools:
                     attempt.unfinished.setdefault(attempt.task, CUT_OFF.format(node_of(attempt.task)))
             elif attempt.subgraphs:
@@ -554,7 +561,7 @@ class Tasks(GraphCallbackHandler):
                     yield str(lost_node_error(lost))
                 elif lost := await self._lost_joins(namespace):
                     yield JOINS.format(lost_node_error(lost))
-        if any(answer is not True for answer in self.questions.unused(f"{attempt.place} ", f"{attempt.place}|")):
+        if any(answer is not True for answer in self.questions.unused(*attempt.prefixes)):
             yield UNDELIVERED.format(node_of(attempt.task))
 
     async def _lost_joins(self, namespace: str) -> set[str]:

@@ -280,3 +280,35 @@ async def test_question_of_a_nested_task_is_listed_once(shop):
     graph = shop.chain(shop.chain(outer, subgraph=True))
     assert questions(await shop.start(graph)) == ["approve?"]
     assert (await shop.run(graph, YES)).status == "committed"
+
+
+@pytest.mark.parametrize("where", ["node", "subgraph", "skipped_subgraph", "task"])
+@pytest.mark.parametrize(("given", "log"), [(YES, ["tea"]), (Command(resume=False), []), (None, ["tea"])])
+async def test_question_stays_pending_when_another_is_answered(shop, where, given, log):
+    risks = [True]
+
+    async def fraud(state):
+        interrupt("fraud?")
+
+    async def checks(state):
+        if risks and risks.pop():
+            await (shop.chain(fraud, subgraph=True).ainvoke if where == "skipped_subgraph" else fraud)(state)
+
+    async def calls(state):
+        await task(checks)(state)
+
+    node = {"subgraph": shop.chain(checks, subgraph=True), "task": calls}.get(where, checks)
+    builder = StateGraph(State).add_node(asks).add_node("checks", node).add_node("pay", buys("tea"))
+    builder.add_edge(START, "asks").add_edge(START, "checks").add_edge(["asks", "checks"], "pay")
+    pending = {each.value: each for each in (await shop.start(graph := builder.compile(shop.saver))).interrupts}
+    run = await shop.run(graph, Command(resume={pending["approve?"].id: True}))
+    assert (run.interrupts, shop.log) == ((pending["fraud?"],), [])
+    assert ((await shop.run(graph, given)).status, shop.log) == ("committed" if log else "compensated", log)
+
+
+async def test_handled_error_does_not_withdraw_a_pending_question(shop):
+    risks = [True]
+    builder = StateGraph(State).add_node(asks).add_edge(START, "asks").add_edge(START, "checks")
+    builder.add_node("checks", lambda _: risks.pop() and interrupt("fraud?"), error_handler=lambda _: None)
+    pending = {each.value: each.id for each in (await shop.start(graph := builder.compile(shop.saver))).interrupts}
+    assert (await shop.run(graph, Command(resume={pending["approve?"]: True}))).status == "compensated"
