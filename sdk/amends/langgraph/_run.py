@@ -233,7 +233,7 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     if paused or saga.outcome is not None:
         return None
     done = {each.step for each in found.intents if each.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
-    if missing := [step for step in ending.required_steps if step not in done]:
+    if missing := [step for step in ending.required_steps if saga.tasks.name_step(step) not in done]:
         return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
     state = await invocation.choose_final(state)
     try:

@@ -100,11 +100,14 @@ class GraphSaga(AttachedSaga):
             read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
             name = await guard(self.tasks.name_read(name, self._thread.digest([read.method, read.request.value])))
             return await super().call(name, method, request, **options)
+        name = self.tasks.name_step(name, key := self.tasks.call_key(name))
         attempt = await guard(self.tasks.request(name))
         try:
             result = await super().call(name, method, request, **options)
-        except (StepRejected, SagaNotRunningError):
+        except (StepRejected, SagaNotRunningError) as error:
             self.tasks.discard(name)
+            if isinstance(error, StepRejected):
+                await guard(self.tasks.note_rejection(name, key))
             raise
         await guard(self.tasks.claim(name, attempt))
         return result

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
-PLAIN_NOTE, READ_NOTE = "amends_plain_answer", "amends_read"
+PLAIN_NOTE, READ_NOTE, REJECTED_NOTE = "amends_plain_answer", "amends_read", "amends_rejected"
 INPUT_NOTE, USED_NOTE = "amends_subgraph_input", "amends_used_input"
 MANAGED_KEYS = ("remaining_steps", "is_last_step")
 """LangGraph computes these state keys again in each run."""
@@ -251,7 +251,7 @@ class Tasks(GraphCallbackHandler):
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
-        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE):
+        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, REJECTED_NOTE):
             self._notes |= {(kind, tuple(value)): True for value in await self._thread.notes(kind)}
         for step, path in await self._read():
             if step in effects:
@@ -266,10 +266,27 @@ class Tasks(GraphCallbackHandler):
         unfinished[token] = NOT_AWAITED.format(call, node_of(attempt.task if attempt else ""))
         return lambda: unfinished.pop(token)
 
+    def call_key(self, label: str) -> str:
+        """Name the current task's next call with this label. A restarted task gets the same names."""
+        attempt, tool_call = self._runs.get(run_id := _run_id()), self._tool_calls.get(run_id, ToolCall())
+        return attempt.key(f"{label} {tool_call.digest}") if attempt else uuid4().hex
+
+    def name_step(self, step: str, key: str | None = None) -> str:
+        """Return the name for a call. It gets a suffix if another call was rejected, so that the step runs again."""
+        rejected = [value for kind, value in self._notes.copy() if kind == REJECTED_NOTE]
+        name = step
+        while (name, key) not in rejected and any(each == name for each, _ in rejected):
+            name = f"{step[:47]}_{self._digest(name)}"
+        return name
+
+    async def note_rejection(self, step: str, key: str) -> None:
+        """Record which call was rejected. Only a restart of that call gets the same rejection."""
+        self._note(REJECTED_NOTE, step, key)
+        await self.store_notes()
+
     async def name_read(self, step: str, request: str) -> str:
         """Return the name for a read-only call. Each call after the first gets a suffix, so that it reads again."""
-        attempt, tool_call = self._runs.get(run_id := _run_id()), self._tool_calls.get(run_id, ToolCall())
-        key = attempt.key(f"{step} {request} {tool_call.digest}") if attempt else uuid4().hex
+        key = self.call_key(f"{step} {request}")
         await self._thread.note(READ_NOTE, step, [step, key])
         return step if [step, key] in await self._thread.notes(READ_NOTE) else f"{step[:47]}_{self._digest(key)}"
 

@@ -13,6 +13,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
 
+from amends import Rejected, StepRejected
 from amends.langgraph import GraphRunError, _turns, current_saga
 from amends.langgraph._saga import GraphSaga
 from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys, fails
@@ -435,3 +436,27 @@ async def test_node_that_handles_the_error_of_a_subgraph_keeps_its_steps(shop):
         await second.ainvoke(state)
 
     assert ((await shop.start(shop.chain(handles))).status, shop.log) == ("committed", ["tea", "cup"])
+
+
+@pytest.mark.parametrize("loop", ["graph", "node"])
+async def test_rejected_step_runs_again_in_a_loop(shop, loop):
+    calls = []
+
+    async def on_take(item):
+        calls.append(item)
+        if len(calls) < 3:
+            raise Rejected("no funds", reason="NO_FUNDS")
+
+    async def pays(state):
+        while True:
+            with suppress(StepRejected):
+                await buy("pay")
+                return None
+            interrupt("top up your card")
+            if loop == "graph":
+                return Command(goto="n0")
+
+    shop.on_take = on_take
+    await shop.start(graph := shop.chain(pays), required_steps=["pay"])
+    assert [((await shop.run(graph, YES)).status, len(calls)) for _ in range(2)] == [("paused", 2), ("committed", 3)]
+    assert shop.names("s") == ["pay"]
