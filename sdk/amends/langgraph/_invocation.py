@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import fields, is_dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import uuid4
 
@@ -27,6 +27,7 @@ from amends.langgraph._internals import (
     triggers,
 )
 from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
+from amends.langgraph._records import node_of
 from amends.langgraph._tasks import PASSED_NOTE, Tasks
 from amends.langgraph._thread import (
     SAGA_KEY,
@@ -198,6 +199,22 @@ class Invocation:
         """Turn the input for a thread that already runs this saga into one that is safe to repeat."""
         if self._own is None:
             return
+        state = await self._resumable_state()
+        pause = await self.pause(state.interrupts)
+        returned = [Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
+        self._pending, self._is_returned = state.interrupts, pause in returned
+        if self._starts or (self._input is None and self._turn.overlapped):
+            await self._repeat(state)
+        elif self._input is None:
+            if all(each.checkpoint_id != pause.checkpoint_id for each in returned):  # the call continues after a crash
+                self.stays_paused = await self._may_be_at_breakpoint(state)
+        elif self._input.resume is not None:
+            await self._claim_answers(state, self._input)
+        elif await self._is_applied(state, self._input, []):
+            await self._repeat(state)
+
+    async def _resumable_state(self) -> StateSnapshot:
+        """Return the latest state, unless a change outside `run_graph` has separated it from the saga."""
         if not await self.owns_thread():
             raise GraphRunError(f"thread {self.thread.id!r} was forked or restarted outside run_graph; {TIME_TRAVEL}")
         if not await self.thread.inputs():
@@ -215,18 +232,7 @@ class Invocation:
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
                 "call update_state(config, None) and resume with None to get the questions again"
             )
-        pause = await self.pause(state.interrupts)
-        returned = [Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
-        self._pending, self._is_returned = state.interrupts, pause in returned
-        if self._starts or (self._input is None and self._turn.overlapped):
-            await self._repeat(state)
-        elif self._input is None:
-            if all(each.checkpoint_id != pause.checkpoint_id for each in returned):  # the call continues after a crash
-                self.stays_paused = await self._may_be_at_breakpoint(state)
-        elif self._input.resume is not None:
-            await self._claim_answers(state, self._input)
-        elif await self._is_applied(state, self._input, []):
-            await self._repeat(state)
+        return state
 
     async def check_tasks(self, state: StateSnapshot) -> None:
         """Refuse a state that has lost a task. LangGraph would skip it, although it may be an approval."""
@@ -348,7 +354,7 @@ class Invocation:
 
     async def _may_be_at_breakpoint(self, state: StateSnapshot) -> bool:
         before, after = (
-            self._options.get(option) or getattr(self._graph, f"{option}_nodes", ())
+            self._options.get(option) or getattr(self._graph, f"{option}_nodes", None) or ()
             for option in ("interrupt_before", "interrupt_after")
         )
         waits = after or any(before == "*" or task.name in before for task in state.tasks)
@@ -418,6 +424,8 @@ class Invocation:
         thread, checkpoint_id, run = self.thread, checkpoint_of(state.config), uuid4().hex
         # Without an answer, nothing ties the command to a checkpoint, and it may have moved the graph past one.
         key = thread.digest([checkpoint_id if interrupts else "", interrupts, command.update, command.goto])
+        if all(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE)):
+            await self._check_update(state, command.update)
         others = sum(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE))
         await thread.note(UPDATE_NOTE, key, [key, run, checkpoint_id, await self._count_updates(checkpoint_id), others])
         first, place, before, earlier = next(rest for noted, *rest in await thread.notes(UPDATE_NOTE) if noted == key)
@@ -433,6 +441,18 @@ class Invocation:
             "or use update_state"
         )
 
+    async def _check_update(self, state: StateSnapshot, update: object) -> None:
+        """Refuse an update of a key that a paused subgraph node has copied. The subgraph would use the old value."""
+        started = {node_of(namespace.partition("|")[0]) for namespace in await self._subgraph_heads(state)}
+        for task in (each for each in state.tasks if each.name in started and each.result is None):
+            if isinstance(subgraph := self._graph.nodes[task.name].bound, Pregel):
+                keys = _updated_keys(update) & set(cast("Any", subgraph).channels)
+                if keys:
+                    raise GraphRunError(
+                        f"the paused subgraph {task.name} has its own copy of {', '.join(sorted(keys))}, and would "
+                        "ignore this update; put the value in the answer, or call update_state on the subgraph's config"
+                    )
+
     async def _count_updates(self, checkpoint_id: str | None) -> int:
         return len(command_writes(await self.thread.get("", checkpoint_id)))
 
@@ -445,6 +465,16 @@ def _as_root_graph() -> Generator[None]:
         yield
     finally:
         var_child_runnable_config.reset(token)
+
+
+def _updated_keys(update: Any) -> set[str]:
+    """Return the state keys in the `update` of a `Command`: a dict, a model, a dataclass or a list of pairs."""
+    if is_dataclass(update):
+        return {each.name for each in fields(update)}
+    try:
+        return set(dict(update))
+    except (TypeError, ValueError):  # it is None, or the value of a state without keys
+        return set() if update is None else {"__root__"}
 
 
 def _answers_by_id(resume: object, pending: list[str]) -> dict[str, object]:

@@ -169,6 +169,11 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
         state = await invocation.state()
         return GraphRun(saga.saga_id, None, state.values, state.interrupts, error)
     final = await invocation.final() if isinstance(saga.outcome, Committed) else None
+    if final is None and isinstance(saga.outcome, Committed) and await invocation.thread.inputs():
+        raise GraphRunError(
+            f"saga {saga.saga_id!r} was committed outside run_graph, so the graph's remaining nodes, questions and "
+            "last steps will not run; read its steps with client.get"
+        )
     return GraphRun(saga.saga_id, saga.outcome, final.values if final else await invocation.last_values(), (), error)
 
 
@@ -237,9 +242,8 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
         return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
     state = await invocation.choose_final(state)
     try:
-        pivot = ending.pivot and saga.defer("commit_pivot", ending.pivot(state.values))
-        calls = ending.then(state.values) if ending.then else ()
-        await saga.finish(pivot, [saga.defer(f"commit_{number}", call) for number, call in enumerate(calls, 1)])
+        pivot = [ending.pivot(state.values)] if ending.pivot else []
+        await saga.finish(pivot, ending.then(state.values) if ending.then else ())
     except (CoordinatorUnavailableError, WaitTimeoutError):
         raise  # the commit may have been accepted
     except Exception as error:  # noqa: BLE001 - the builders are the caller's code

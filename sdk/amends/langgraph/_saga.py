@@ -22,7 +22,7 @@ from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from amends._client.step_requests import DeferredStep
+    from amends._definition.methods import Call
     from amends.v1.saga_pb2 import Saga
 
 FAILURE_NOTE, CONFIG_KEY = "amends_failure", "__amends_saga"
@@ -83,11 +83,21 @@ class GraphSaga(AttachedSaga):
         )
         raise error
 
+    def defer(self, *_: Any, **__: Any) -> NoReturn:
+        self.failures["defer()"] = error = GraphRunError(
+            "a node cannot defer a step, because it cannot commit; pass pivot= and then= to run_graph"
+        )
+        raise error
+
     async def read(self) -> Saga:
         return await self._session.read()
 
-    async def finish(self, pivot: DeferredStep[Any] | None, then: Iterable[DeferredStep[Any]]) -> None:
-        await self._commit(self._requests.commit(pivot, then))
+    async def finish(self, pivot: Iterable[Call[Any, Any]], then: Iterable[Call[Any, Any]]) -> None:
+        """Commit with the last steps. `pivot` has at most one."""
+        defer = super().defer
+        first = next((defer("commit_pivot", call) for call in pivot), None)
+        rest = [defer(f"commit_{number}", call) for number, call in enumerate(then, 1)]
+        await self._commit(self._requests.commit(first, rest))
 
     async def settle(self) -> None:
         """Wait for the outcome of a saga that is already decided."""
@@ -137,6 +147,11 @@ class GraphSaga(AttachedSaga):
         return result
 
 
+class _SyncGraphSaga(SyncAttachedSaga):
+    def defer(self, *args: Any, **options: Any) -> Any:
+        return self._async.defer(*args, **options)
+
+
 CURRENT: ContextVar[GraphSaga | None] = ContextVar("amends_langgraph_saga", default=None)
 
 
@@ -148,7 +163,7 @@ def find_saga() -> GraphSaga | None:
 def current_saga() -> AttachedSaga:
     """Return the saga of the enclosing `run_graph`, in a node or a tool.
 
-    In a sync node or tool, its methods block, as those of `current_sync_saga()` do. `commit` is refused.
+    In a sync node or tool, its methods block, as those of `current_sync_saga()` do. `commit` and `defer` are refused.
 
     Raises:
         GraphRunError: The graph was not started by `run_graph`.
@@ -160,7 +175,7 @@ def current_saga() -> AttachedSaga:
     try:
         asyncio.get_running_loop()
     except RuntimeError:  # a coroutine that nobody can await would skip its step
-        return cast("AttachedSaga", SyncAttachedSaga(NodeRunner(saga.loop), saga))
+        return cast("AttachedSaga", _SyncGraphSaga(NodeRunner(saga.loop), saga))
     return saga
 
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import count
-from typing import Annotated, Any
+from typing import Annotated, Any, TypedDict
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -27,6 +27,10 @@ pytestmark = pytest.mark.slow
 @dataclass
 class Keep:
     sku: str
+
+
+class Basket(TypedDict):
+    notes: list
 
 
 class Refund(Keep):
@@ -175,9 +179,15 @@ async def test_approval_is_not_reused_for_other_input(shop, how, first, second):
     assert (run.status, "passed other input" in str(run.error), shop.log) == expected
 
 
-async def test_answer_with_an_update_resumes_a_node_that_is_a_subgraph(shop):
-    await shop.start(graph := shop.chain(shop.chain(asks, subgraph=True)))
-    assert (await shop.run(graph, Command(resume=True, update={"notes": ["signed"]}))).status == "committed"
+@pytest.mark.parametrize("checkpointer", [None, True])
+async def test_update_that_a_paused_subgraph_node_would_ignore_is_refused(shop, checkpointer):
+    subgraph = StateGraph(Basket).add_node("ask", lambda _: {"notes": [interrupt("approve?")]}).add_edge(START, "ask")
+    await shop.start(graph := shop.chain(subgraph.compile(checkpointer)))
+    for command in (Command(resume=True, update={"notes": ["new"]}), Command(update=[("notes", ["new"])])):
+        with pytest.raises(GraphRunError, match="own copy of notes"):
+            await shop.run(graph, command)
+    run = await shop.run(graph, Command(resume="yes", update={"messages": ["signed"]}))
+    assert (run.status, run.values["notes"], run.values["messages"][0].content) == ("committed", ["yes"], "signed")
 
 
 @pytest.mark.parametrize("blocking", [False, True])
@@ -300,7 +310,8 @@ async def test_question_stays_pending_when_another_is_answered(shop, where, give
     node = {"subgraph": shop.chain(checks, subgraph=True), "task": calls}.get(where, checks)
     builder = StateGraph(State).add_node(asks).add_node("checks", node).add_node("pay", buys("tea"))
     builder.add_edge(START, "asks").add_edge(START, "checks").add_edge(["asks", "checks"], "pay")
-    pending = {each.value: each for each in (await shop.start(graph := builder.compile(shop.saver))).interrupts}
+    run = await shop.start(graph := builder.compile(shop.saver))
+    pending = {each.value: each for each in run.interrupts}
     run = await shop.run(graph, Command(resume={pending["approve?"].id: True}))
     assert (run.interrupts, shop.log) == ((pending["fraud?"],), [])
     assert ((await shop.run(graph, given)).status, shop.log) == ("committed" if log else "compensated", log)
@@ -310,5 +321,6 @@ async def test_handled_error_does_not_withdraw_a_pending_question(shop):
     risks = [True]
     builder = StateGraph(State).add_node(asks).add_edge(START, "asks").add_edge(START, "checks")
     builder.add_node("checks", lambda _: risks.pop() and interrupt("fraud?"), error_handler=lambda _: None)
-    pending = {each.value: each.id for each in (await shop.start(graph := builder.compile(shop.saver))).interrupts}
+    run = await shop.start(graph := builder.compile(shop.saver))
+    pending = {each.value: each.id for each in run.interrupts}
     assert (await shop.run(graph, Command(resume={pending["approve?"]: True}))).status == "compensated"

@@ -445,6 +445,7 @@ async def test_rejected_step_runs_again_in_a_loop(shop, loop):
     async def on_take(item):
         calls.append(item)
         if len(calls) < 3:
+            shop.effects.clear()
             raise Rejected("no funds", reason="NO_FUNDS")
 
     async def pays(state):

@@ -348,7 +348,7 @@ async def test_recursion_limit_rolls_back(shop):
     assert "undo lap_1" in shop.log
 
 
-async def test_node_cannot_commit_or_nest_a_saga(shop):
+async def test_node_cannot_commit_defer_or_nest_a_saga(shop):
     async def commits(state):
         with suppress(GraphRunError):
             await current_saga().commit()
@@ -356,8 +356,16 @@ async def test_node_cannot_commit_or_nest_a_saga(shop):
     async def nests(state):
         await shop.start(shop.chain(buys("cup")), saga_id="inner")
 
-    for saga_id, node, message in (("s", commits, "cannot commit"), ("t", nests, "as a subgraph")):
-        run = await shop.start(shop.chain(buys("tea"), node), saga_id=saga_id)
+    def defers_sync(state):
+        with suppress(GraphRunError):
+            current_saga().defer("mail", take(Item("mail")))
+
+    async def defers(state):
+        defers_sync(state)
+
+    messages = {commits: "cannot commit", nests: "as a subgraph", defers: "cannot defer", defers_sync: "cannot defer"}
+    for node, message in messages.items():
+        run = await shop.start(shop.chain(buys("tea"), node), saga_id=node.__name__)
         assert (run.status, message in str(run.error), shop.effects) == ("compensated", True, {})
 
 

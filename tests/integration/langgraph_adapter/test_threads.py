@@ -335,3 +335,12 @@ def test_sdk_imports_without_langgraph():
     script = "import sys; sys.modules['langgraph'] = None\nfrom amends import *\nimport amends.langgraph"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert 'amends.langgraph needs langgraph. In a checkout, run: pip install ".[langgraph]"' in result.stderr
+
+
+async def test_commit_from_attach_is_not_reported_as_the_end_of_the_graph(shop, paused):
+    async with shop.client.attach("s") as saga:
+        await saga.commit()
+    for given in (NO, None, {"notes": []}):
+        with pytest.raises(GraphRunError, match="committed outside run_graph"):
+            await shop.run(paused, given)
+    assert shop.log == ["tea"]
