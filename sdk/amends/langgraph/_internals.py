@@ -117,7 +117,7 @@ def starting_call() -> Mapping[str, Any]:
     """Return the variables of the method that reports the start of a runnable. Call this in `on_chain_start`."""
     frames = (frame for frame, _ in walk_stack(currentframe()))
     callbacks = ("amends.langgraph.", "langchain_core.callbacks.")
-    return next((each.f_locals for each in frames if not each.f_globals.get("__name__", "").startswith(callbacks)), {})
+    return next(each.f_locals for each in frames if not each.f_globals.get("__name__", "").startswith(callbacks))
 
 
 class _ResumesOwnCall(NamedTuple):
@@ -142,8 +142,7 @@ def resume_only_own_call(call: Mapping[str, Any], caller: str) -> None:
         call: The result of `starting_call`. Other runnables are left as they are.
         caller: The namespace of the calling task.
     """
-    graph: Any = call.get("self")
-    if isinstance(graph, Pregel) and graph.checkpointer is True:
+    if isinstance(call.get("self"), Pregel) and call["self"].checkpointer is True:
         config = call["config"]  # the subgraph's own copy
         config["metadata"] = {**config.get("metadata", {}), CALLER_KEY: caller}
         if config["configurable"].get(RESUMING_KEY, False) is not False:

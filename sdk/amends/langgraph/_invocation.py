@@ -42,7 +42,7 @@ from amends.langgraph._thread import (
 from amends.langgraph._turns import Turn
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Generator, Iterable
+    from collections.abc import AsyncGenerator, Generator
     from datetime import timedelta
 
     from langchain_core.runnables import RunnableConfig
@@ -66,7 +66,7 @@ class _Answer(NamedTuple):
     value: object
 
 
-class Pause(NamedTuple):
+class _Pause(NamedTuple):
     """The saga's latest checkpoint in any subgraph, and the ids of the pending questions."""
 
     checkpoint_id: str
@@ -96,6 +96,7 @@ class Invocation:
         self._fresh: dict[str, object] = {}
         self._pending: tuple[Interrupt, ...] = ()
         self._is_returned = False
+        self._returning: _Pause | None = None
         self._own: CheckpointTuple | None = None
         with _as_root_graph():
             self._merged = merge_configs(graph.config, config)
@@ -172,16 +173,18 @@ class Invocation:
             if resume is not None and self._turn.overlapped:
                 await self._check_first(_answers_by_id(resume, self._shown))  # the saga may have ended
             yield
+        if self._returning is not None:  # as late as possible, because nothing shows whether a killed call has returned
+            await self.thread.note(RETURNED_NOTE, str(self._returning), list(self._returning))
 
-    async def note_returned(self, pause: Pause) -> None:
-        """Record that the caller gets a pause. Until then, a plain answer or None cannot be meant for it."""
-        await self.thread.note(RETURNED_NOTE, str(pause), list(pause))
+    async def returns(self, state: StateSnapshot) -> None:
+        """Remember that the caller is about to get a pause. Until then, no plain answer or None can be meant for it."""
+        self._returning = await self._pause(state)
 
-    async def pause(self, interrupts: Iterable[Interrupt]) -> Pause:
+    async def _pause(self, state: StateSnapshot) -> _Pause:
         """Identify the pause at which the saga's last run has stopped."""
         heads = (await self.thread.heads(self._saga_id)).values()
         latest = max((each.checkpoint["id"] for each in heads), default="")
-        return Pause(latest, sorted(each.id for each in interrupts))
+        return _Pause(latest, sorted(each.id for each in state.interrupts))
 
     def check_saga(self, saga: Saga) -> None:
         """Refuse a saga that another thread or input began. One from `client.attach` has no labels to compare."""
@@ -200,8 +203,8 @@ class Invocation:
         if self._own is None:
             return
         state = await self._resumable_state()
-        pause = await self.pause(state.interrupts)
-        returned = [Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
+        pause = await self._pause(state)
+        returned = [_Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
         self._pending, self._is_returned = state.interrupts, pause in returned
         if self._starts or (self._input is None and self._turn.overlapped):
             await self._repeat(state)
@@ -258,8 +261,8 @@ class Invocation:
         if lost := waiting - Counter([*replaced, *(task.name for task in tasks[0])]):
             raise GraphRunError(
                 f"the graph was waiting for {', '.join(sorted(lost))}, whose task or result update_state has dropped; "
-                f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']}, as the node that ran before them or "
-                "with bulk_update_state as each of them, or abort the saga"
+                f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']} with Command(update=..., goto=...) "
+                "as its values, to schedule these nodes again, or abort the saga"
             )
 
     async def _subgraph_heads(self, state: StateSnapshot) -> dict[str, CheckpointTuple]:

@@ -136,11 +136,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
     )
     async with invocation.turn(client, wait_timeout), GraphSaga(attached, invocation.thread) as saga:
         ending = _Ending(sorted({*required_steps, *invocation.recorded(REQUIRED_KEY).split()}), pivot, then)
-        run = await _run(saga, invocation, ending)
-        pause = await invocation.pause(run.interrupts) if run.outcome is None else None
-    if pause is not None:  # as late as possible, because nothing shows whether a killed call has returned
-        await invocation.note_returned(pause)
-    return run
+        return await _run(saga, invocation, ending)
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +163,7 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
         error = None  # it is not what ended the saga
     if saga.outcome is None:
         state = await invocation.state()
+        await invocation.returns(state)
         return GraphRun(saga.saga_id, None, state.values, state.interrupts, error)
     final = await invocation.final() if isinstance(saga.outcome, Committed) else None
     if final is None and isinstance(saga.outcome, Committed) and await invocation.thread.inputs():

@@ -340,15 +340,14 @@ async def test_update_state_on_a_subgraph_keeps_its_approval_or_is_refused(shop,
     builder = StateGraph(State).add_node("plan", lambda _: plan).add_node("ask", asks).add_edge(START, "plan")
     builder = builder.add_edge("plan", "ask") if route == "edge" else builder
     await shop.start(graph := shop.chain(builder.compile(checkpointer), buys("tea")))
-    await graph.aupdate_state(await edited_config(shop, graph, nested=True), {"notes": ["note"]})
-    if route == "edge":
-        assert (await shop.run(graph, None)).status == "paused"
-        run = await shop.run(graph, YES)
-        assert (run.status, run.values["notes"]) == ("committed", ["note", "tea"])
-    else:
+    await graph.aupdate_state(paused := await edited_config(shop, graph, nested=True), {"notes": ["note"]})
+    if plan is not None:
         with pytest.raises(GraphRunError, match="waiting for ask"):
             await shop.run(graph, None)
-        assert (await shop.is_open(), shop.log) == (True, [])
+        await graph.aupdate_state(paused, Command(update={"notes": ["note"]}, goto=plan.goto))
+    assert ((await shop.run(graph, None)).status, shop.log) == ("paused", [])
+    run = await shop.run(graph, YES)
+    assert (run.status, run.values["notes"]) == ("committed", ["note", "tea"])
 
 
 @pytest.mark.parametrize("nested", [False, True])
