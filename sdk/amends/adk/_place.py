@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
-from itertools import dropwhile
-from typing import TYPE_CHECKING
+from functools import cached_property
+from itertools import dropwhile, takewhile
+from typing import TYPE_CHECKING, Any
 
 from amends._client.effect import CLEANUP_TIMEOUT_S
+from amends.adk._given import Given, node_of
 from amends.adk._history import (
+    GIVEN,
     STATE_KEYS,
     USER,
     History,
@@ -18,18 +21,50 @@ from amends.adk._history import (
     descendants,
     is_within,
     records,
+    text_of,
 )
-from amends.adk._resume import stored_events
+from amends.adk._inputs import value_digest
+from amends.adk._restarts import is_custom
+from amends.adk._resume import is_loop, stored_events
+from amends.adk._run import call_event
+from amends.adk._state import output_keys
 from amends.adk._steps import digest, slug
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
 
     from amends._client.open_saga import OpenSaga
+
+_TEXT = "amends:text"
+
+
+def tool_above(node: Context | None) -> Context | None:
+    """Return the context of the tool that has started a node with `run_node`."""
+    parent = node.parent_ctx if node else None
+    return parent if parent and parent.function_call_id else None
+
+
+def on_call_branch(ctx: InvocationContext, name: str) -> InvocationContext:
+    """Give a sequence that a tool has started a branch of its own, which is the same when ADK replays the call.
+
+    ADK replays an interrupted call only if no later event is on its branch, or an answer is on a branch with its id.
+    The branch also identifies the saga, because the paths of a tool's nodes repeat.
+    """
+    if (tool := tool_above(node_of(ctx))) is None:
+        return ctx
+    begun = [each for each in records(ctx.session.events, name) if each.start.invocation_id == ctx.invocation_id]
+    if any(not each.ended and GIVEN not in (each.start.custom_metadata or {}) for each in begun):
+        return ctx  # An earlier release began it on the tool's branch.
+    event, call = call_event(tool), tool.function_call_id  # Providers can reuse the id of a call.
+    entries = ctx.agent_states.setdefault(key := f"amends:{name}:{event.id if event else ''}:{call}", {})
+    entries["count"] = entries.get("count", 0) + 1
+    segment = f"{name}_{digest(key, entries['count'])[:8]}@{call}"
+    return ctx.model_copy(update={"branch": ".".join(filter(None, [tool.branch, segment]))})
 
 
 class Place:
@@ -40,25 +75,39 @@ class Place:
 
     Attributes:
         is_node: Whether the sequence is itself a node.
+        is_called: Whether it runs on a branch from `on_call_branch`.
         records: The sagas that the sequence has begun at this place.
         known: The ids of events that this run has read or written.
+        doubt: Why this run may have taken one of a custom agent's sagas for another.
     """
 
-    def __init__(self, sequence: BaseAgent, ctx: InvocationContext) -> None:
-        self._sequence, self._ctx = sequence, ctx
+    def __init__(self, sequence: BaseAgent, ctx: InvocationContext, given: Given | None = None) -> None:
+        self._sequence, self._ctx, self._given, self.doubt = sequence, ctx, given, ""
         nodes = [each.partition("@")[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
         self._node = next((each for each in (sequence, *ancestors(sequence)) if [each.name] == nodes[-1:]), None)
         self.is_node = self._node is sequence
+        tool = tool_above(node_of(ctx))
+        self.is_called = tool is not None and (ctx.branch or "").endswith(f"@{tool.function_call_id}")
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
-        self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] else ""
+        self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
         self._active = active_events(ctx.session.events)
         self.records = [each for each in records(self._active, sequence.name) if self._is_here(each.start)]
         self.known = {each.id for each in ctx.session.events}
+
+    @cached_property
+    def given(self) -> Given:
+        return self._given or Given(self._ctx)
 
     @property
     def has_parent(self) -> bool:
         """Whether another agent reads the sequence's events, and starts its next sub-agent unless they pause it."""
         return not self.is_node and self._sequence.parent_agent is not None
+
+    def reloaded(self, ctx: InvocationContext) -> Place:
+        """Return the same entry into the sequence, after the session was read again."""
+        place = Place(self._sequence, ctx, self.given)
+        place.doubt = self.doubt
+        return place
 
     def cannot_pause(self, live: bool) -> str:
         if live:
@@ -80,21 +129,124 @@ class Place:
         if self.is_node or not (ctx.is_resumable or ctx.node_path):
             return found[-1] if found and not self._runs_again(found[-1]) else None
         # A resumed parent calls the sequence again, from its last recorded state or, in a node, from its start.
-        parents, since = {each.name for each in ancestors(self._sequence)}, ""
-        for number, event in enumerate([] if ctx.node_path else self._active):
-            is_parent = event.invocation_id == ctx.invocation_id and event.author in parents
-            if is_parent and event.actions.agent_state is not None:
-                later = {each.id for each in self._active[number:]}
-                found, since = [each for each in found if each.start.id in later], event.id
+        found, since = self._since_state_of(list(ancestors(self._sequence)))
+        if self._callers() and not self._is_entered_by_runner():
+            return self._enter_from_code(found)
         count = self._count_entry(since)
         if found and not found[-1].ended:
             return found[-1]
         return found[count] if count < len(found) else None
 
+    def _is_entered_by_runner(self) -> bool:
+        """Return whether ADK has brought an answer straight here. It skips a root that has recorded no state."""
+        ctx, last = self._ctx, self._active[-1]
+        is_skipped = self.has_parent and not ctx.node_path and self._sequence.root_agent.name not in ctx.end_of_agents
+        return is_skipped and last.author == USER and bool(last.get_function_responses())
+
+    def _since_state_of(self, parents: list[BaseAgent]) -> tuple[list[Record], str]:
+        """Return the sagas that began after the last `agent_state` of these agents, and the id of its event."""
+        ctx, names, found, since = self._ctx, {each.name for each in parents}, self.records, ""
+        for number, event in enumerate([] if ctx.node_path else self._active):
+            is_parent = event.invocation_id == ctx.invocation_id and event.author in names
+            if is_parent and event.actions.agent_state is not None:
+                later = {each.id for each in self._active[number:]}
+                found, since = [each for each in found if each.start.id in later], event.id
+        return found, since
+
+    def _enter_from_code(self, recent: list[Record]) -> Record | None:
+        """Choose the saga for a custom agent, which may have started again from the top or midway.
+
+        `recent` are the sagas since any parent's last state. The custom agent starts the parents below it once for each
+        of its items, so their states do not show which item this is.
+        """
+        parents = list(ancestors(self._sequence))
+        inner = list(takewhile(lambda each: not is_custom(each), parents)) if any(map(is_custom, parents)) else []
+        found, since = self._since_state_of(parents[len(inner) :])
+        entries = self._entries(since)
+        first: int = entries.get("count", 0)
+        chosen = len(found) if found and found[-1].ended else max(len(found) - 1, 0)
+        if left := found[first:]:
+            number, is_guess = self._choose(left, None if first else recent, any(map(is_loop, inner)))
+            chosen = first + number
+            entries["is_guess"] = entries.get("is_guess", is_guess)
+        entries["count"] = chosen + 1
+        if entries.get("is_guess") and getattr(self._sequence, "resume", None) != "rerun":
+            self.doubt = (
+                f"the agent above {self._sequence.name} started again, and its input does not show which saga it means"
+            )
+        return found[chosen] if chosen < len(found) else None
+
+    def _choose(self, left: list[Record], recent: list[Record] | None, is_looped: bool) -> tuple[int, bool]:
+        """Return which of the sagas that this run has not passed fits the input, and whether that is a guess.
+
+        `recent` is None after this run's first entry. A number past the end of `left` stands for a new saga.
+        """
+        now, fresh = {**self.given.digests, **self._text()}, self._given_again(left[-1])
+        began: list[dict[str, str]] = [
+            (each.start.custom_metadata or {}).get(GIVEN, {}).get("digests", {}) for each in left
+        ]
+        scores = [sum(each.get(key) == now[key] for key in fresh) for each in began]
+        best = scores.index(max(scores))
+        differs = left[best].ended and any(began[best].get(key, now[key]) != now[key] for key in fresh)
+        if is_looped and recent is not None and scores[best] == scores[-1]:  # The loop continues from its own state.
+            return left.index(recent[0]) if recent else len(left), False
+        if scores[best] > min(scores):
+            return best, best > 0 and differs
+        if recent == [] and left[-1].ended and (differs or not fresh):  # A parent has begun a new turn.
+            return len(left), not differs
+        kept = now.keys() - fresh - self._own_keys()
+        has_moved = any(began[0].get(key) != now[key] == began[-1].get(key) for key in kept)
+        if has_moved and not left[-1].ended and getattr(self._sequence, "resume", None) != "rerun":
+            return len(left) - 1, True  # The state may hold the position of a loop that continues midway.
+        may_have_moved = bool(left[0].ended and began[0] and fresh and not scores[0])
+        return 0, len(left) > 1 or differs or may_have_moved
+
+    def _given_again(self, last: Record) -> set[str]:
+        """Return the keys that the callers may have set since the last saga began. Older values always fit that one."""
+        callers, is_later, left_over = self._callers(), False, dict[str, bool]()
+        for event in self._active:
+            is_later |= event.id == last.start.id
+            is_given = is_later and event.author in callers
+            for key, value in event.actions.state_delta.items():
+                left_over[key] = not is_given and value_digest(value) == self.given.digests.get(key)
+            if event.author in callers and text_of(event):
+                left_over[_TEXT] = not is_given
+        return {key for key in (*self.given.digests, *self._text()) if not left_over.get(key)} - self._own_keys()
+
+    def _own_keys(self) -> set[str]:
+        keys = {key for key in self._ctx.session.state if key.startswith("saga_")}
+        return keys | output_keys(self._sequence.sub_agents)
+
+    def _callers(self) -> set[str]:
+        """Return the custom agents above the sequence. One that holds it in a field is known only by its events."""
+        if custom := {each.name for each in ancestors(self._sequence) if is_custom(each)}:
+            return custom
+        if self.is_node or self._sequence.parent_agent is not None:
+            return set()
+        events = [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
+        before = takewhile(lambda each: each.author != self._sequence.name, events)
+        return ({each.author for each in before} - {USER}) or ({""} if len(self.records) > 1 else set())
+
+    def _text(self) -> dict[str, str]:
+        """Return the digest of the callers' last text."""
+        callers, invocation = self._callers(), self._ctx.invocation_id
+        events = (each for each in reversed(self._active) if each.invocation_id == invocation)
+        text = next((text_of(each) for each in events if each.author in callers and text_of(each)), "")
+        return {_TEXT: value_digest(text)} if text else {}
+
+    def given_metadata(self) -> dict[str, Any]:
+        """Return the `GIVEN` metadata of a saga that begins now."""
+        record = self.given.record(has_caller=bool(self._callers()))
+        return {**record, "digests": record["digests"] | self._text()}
+
+    def _entries(self, since: str) -> dict[str, Any]:
+        """Return what this call of the runner knows about its earlier entries into the sequence."""
+        key = f"amends:{self._sequence.name}:{self._path}:{self._ctx.branch}:{since}"
+        return self._ctx.agent_states.setdefault(key, {})
+
     def _count_entry(self, since: str) -> int:
         """Return how often this call of the runner has entered the sequence before."""
-        key = f"amends:{self._sequence.name}:{self._path}:{self._ctx.branch}:{since}"
-        entries = self._ctx.agent_states.setdefault(key, {})
+        entries = self._entries(since)
         count: int = entries.get("count", 0)
         entries["count"] = count + 1
         return count
@@ -109,7 +261,8 @@ class Place:
     def history(self, start: Event) -> History:
         inside = {each.name for each in descendants([self._sequence])}
         outside = {each.name for each in descendants([self._sequence.root_agent])} - inside
-        return History(self._ctx.session, start, self._path, {name for name in outside if not self._finds(name)})
+        outsiders = {name for name in outside if not self._finds(name)}
+        return History(self._ctx.session, start, self._path, outsiders)
 
     def rewound(self) -> list[str]:
         """Return the open sagas of this sequence that a rewind has removed since it last ran."""
@@ -157,7 +310,7 @@ class Place:
 
     def _runs_again(self, last: Record) -> bool:
         """Return whether a workflow retries the node or a loop repeats the agent, and no late answer woke it."""
-        if not last.ended or last.decision is None:
+        if not last.ended or last.decision is None or self.is_called:
             return False
         if self.is_node:
             decision = last.decision.id
@@ -177,5 +330,6 @@ class Place:
         ctx = self._ctx
         is_same_node = not self._path or start.node_info.path == self._path
         # Behind a transfer, ADK resumes a node on the branch of its last event.
-        is_same_branch = is_within(ctx.branch, start.branch) if ctx.node_path else ctx.branch == start.branch
+        may_move = ctx.node_path and not self.is_called
+        is_same_branch = is_within(ctx.branch, start.branch) if may_move else ctx.branch == start.branch
         return is_same_node and is_same_branch

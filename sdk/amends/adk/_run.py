@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from amends._client.client import SagaClient
     from amends._client.open_saga import OpenSaga
+    from amends.adk._given import Given
     from amends.adk._history import History
     from amends.adk._steps import Steps
 
@@ -118,6 +119,7 @@ class Run:
     cannot_pause: str
     """Why ADK could not resume this run after a question, if it could not."""
     live: bool
+    given: Given
     progress: Progress = field(default_factory=Progress)
     restarts: Restarts = field(default_factory=Restarts)
     failure: Exception | str | None = None

@@ -7,7 +7,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -29,9 +29,11 @@ from amends._definition.methods import Call, check_call
 from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
 from amends.adk._append import serialize_appends
 from amends.adk._arguments import InvalidInputError, problems_in
+from amends.adk._given import NODE, Given
 from amends.adk._history import (
     CLOSED,
     CONTINUES,
+    GIVEN,
     RUNNING,
     STATE_KEYS,
     STEP,
@@ -43,6 +45,7 @@ from amends.adk._history import (
     tool_calls,
 )
 from amends.adk._own_steps import (
+    assume,
     hide_records,
     judge_skipped,
     record_result,
@@ -50,7 +53,8 @@ from amends.adk._own_steps import (
     step_claimed,
     step_requested,
 )
-from amends.adk._place import Place
+from amends.adk._place import Place, on_call_branch, tool_above
+from amends.adk._reruns import ADVICE
 from amends.adk._restarts import is_custom
 from amends.adk._resume import load_invocation, reload_session
 from amends.adk._run import CURRENT, Run, labels_of
@@ -77,6 +81,7 @@ log = logging.getLogger("amends.adk")
 Outcome = Committed[None] | Compensated | CompensationFailed
 STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
 
+_RESULT_KEYS = ("saga_id", "saga_status", "saga_reason", "saga_unproven")
 _RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
 """How the step of a `saga_tool` ends in earlier releases."""
 
@@ -161,14 +166,19 @@ class SagaSequence(BaseAgent):
     async def _run_impl(self, *, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
         """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
         await load_invocation(ctx.get_invocation_context())
+        NODE.set(ctx)
+        outer = CURRENT.get()
+        has_route = bool(outer and not outer.is_decided) or tool_above(ctx) is None
         earlier = Place(self, ctx.get_invocation_context()).records
         branch = earlier[-1].start.branch if earlier else ctx.branch
         async with aclosing(super()._run_impl(ctx=ctx, node_input=node_input)) as events:
             async for event in events:
                 if event.branch is None and branch != ctx.branch:  # ADK has resumed the node on a sub-agent's branch.
                     event.branch = branch or ""
+                if not has_route:  # ADK would skip a later call's node, whose path can be the same.
+                    event.actions.route = None
                 yield event
-        if ctx.route is None and not ctx.interrupt_ids:  # It was skipped, is nested, or had ended before.
+        if has_route and ctx.route is None and not ctx.interrupt_ids:  # It was skipped, is nested, or had ended before.
             decision = earlier[-1].decision if earlier else None
             ctx.route = decision.actions.state_delta["saga_status"] if decision else "none"
 
@@ -214,15 +224,19 @@ class SagaSequence(BaseAgent):
     async def _run_saga(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
         serialize_appends(ctx.session_service)
         await load_invocation(ctx)
-        place, given = Place(self, ctx), self.coordinator
-        if (record := place.enter()) and record.ended:
-            return  # A resumed parent must not start a second saga.
+        ctx = on_call_branch(ctx, self.name)
+        place = Place(self, ctx, Given(ctx))
+        if (record := place.enter()) and record.ended:  # A resumed parent must not start a second saga.
+            if event := self._pass(ctx, place, record):
+                yield event
+            await self._raise_again(place, record)
+            return
         ctx = ctx.model_copy(update={"branch": record.start.branch}) if record else ctx
-        async with SagaClient(given) if isinstance(given, str) else nullcontext(given) as client:
+        async with self._connect() as client:
             for saga_id in place.rewound():
                 with suppress(AmendsError):  # It has ended, or its idle timeout will end it.
                     await client.abort(saga_id, "the session was rewound")
-            start = self._start(ctx, record.saga_id if record else place.new_saga_id())
+            start = self._start(ctx, place, record)
             if record is None:
                 await self._send_unsent(ctx, client, place, start, live=live)
             before = ctx.session.model_copy(update={"events": [*ctx.session.events], "state": {**ctx.session.state}})
@@ -237,10 +251,32 @@ class SagaSequence(BaseAgent):
                     if not (takeovers_left and ctx.is_resumable) or await place.is_superseded():
                         raise
                     await reload_session(ctx, before)
-                    place = Place(self, ctx)
+                    place = place.reloaded(ctx)
                     record = place.records[-1] if place.records and not place.records[-1].ended else None
                 else:
                     return
+
+    def _connect(self) -> AbstractAsyncContextManager[SagaClient]:
+        return SagaClient(self.coordinator) if isinstance(self.coordinator, str) else nullcontext(self.coordinator)
+
+    async def _raise_again(self, place: Place, record: Record) -> None:
+        """Repeat the exception of an ended saga, so that a replayed tool takes the same path as before."""
+        if place.is_called and self.reraise and not record.is_committed:
+            async with self._connect() as client:
+                raise rollback_error(cast("Compensated", await client.handle(slug(self.name), record.saga_id).wait()))
+
+    def _pass(self, ctx: InvocationContext, place: Place, record: Record) -> Event | None:
+        """Show a restarted parent the results of a saga that has ended. Return an event if it may mean a new one."""
+        if len(place.records) > 1 or place.is_called:
+            keys = {*_RESULT_KEYS, *output_keys([*self.sub_agents, *self.after_commit, *self.after_rollback])}
+            later = place.records[place.records.index(record) + 1 :]
+            ends = {each.start.id for each in later}
+            for event in takewhile(lambda each: each.id not in ends, place.history(record.start).events()):
+                ctx.session.state.update({key: each for key, each in event.actions.state_delta.items() if key in keys})
+        if place.doubt:
+            log.warning("saga %s rests on an assumption: %s: %s", record.saga_id, place.doubt, ADVICE)
+        is_last = record is place.records[-1]  # Otherwise a later saga reports the doubt.
+        return new_event(ctx, EventActions(state_delta={"saga_unproven": True})) if place.doubt and is_last else None
 
     async def _drive(
         self,
@@ -255,7 +291,8 @@ class SagaSequence(BaseAgent):
         """Become the saga's driver, bring it to a pause or an outcome, and report that."""
         saga = self._open(ctx, client, start.actions.state_delta["saga_id"])
         history = place.history(record.start if record else start)
-        run = Run(ctx, self.sub_agents, client, Steps(saga, None), history, history, place.cannot_pause(live), live)
+        steps, cannot_pause = Steps(saga, None), place.cannot_pause(live)
+        run = Run(ctx, self.sub_agents, client, steps, history, history, cannot_pause, live, place.given)
         try:
             async with saga, place.handing_over(saga), aclosing(self._decide(run, record, start, place)) as events:
                 async for event in events:
@@ -317,12 +354,14 @@ class SagaSequence(BaseAgent):
             resume=self.resume,
         )
 
-    def _start(self, ctx: InvocationContext, saga_id: str) -> Event:
+    def _start(self, ctx: InvocationContext, place: Place, record: Record | None) -> Event:
+        saga_id = record.saga_id if record else place.new_saga_id()
+        given = (record and (record.start.custom_metadata or {}).get(GIVEN)) or place.given_metadata()
         state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
         state |= {"saga_unproven": False} if ctx.session.state.get("saga_unproven") else {}
         state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
         actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
-        return new_event(ctx, actions, custom_metadata={STATE_KEYS: list(ctx.session.state)})
+        return new_event(ctx, actions, custom_metadata={STATE_KEYS: list(ctx.session.state), GIVEN: given})
 
     async def _decide(self, run: Run, record: Record | None, start: Event, place: Place) -> AsyncGenerator[Event]:
         """Run the agents, then commit, abort or pause the saga."""
@@ -347,6 +386,9 @@ class SagaSequence(BaseAgent):
         run.known = place.known
         run.steps.record_with(partial(record_result, run))
         run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
+        if place.doubt and (reason := await _check_guess(run, place.doubt)):
+            await run.fail(reason)
+            return
         async with aclosing(self._run_phase(run, place)) as events:
             async for event in events:
                 yield event
@@ -488,7 +530,7 @@ def _after(ctx: InvocationContext, run: Run, agents: list[BaseAgent], decision: 
         # ADK silences every agent on a branch where a pause has left calls without a response.
         ctx = ctx.model_copy(update={"branch": ".".join(filter(None, [ctx.branch, decision.author]))})
     history = replace(run.whole, first=decision)
-    after = Run(ctx, agents, run.client, run.steps, history, run.whole, run.cannot_pause, run.live)
+    after = Run(ctx, agents, run.client, run.steps, history, run.whole, run.cannot_pause, run.live, run.given)
     after.restarts.load(after.sequence, history.events(), [], [], agents)
     return after
 
@@ -530,6 +572,16 @@ def _keep_finished(run: Run) -> None:
             run.saga.keep(name)
 
 
+async def _check_guess(run: Run, doubt: str) -> str:
+    """Make the commit unproven. Return a reason if a finished stage shows that the parent means another saga."""
+    assume(run, f"{doubt}: {ADVICE}")
+    for event in (each for each in run.history.events() if STEP in (each.custom_metadata or {})):
+        stage = run.sequence.find_agent(event.author)
+        if isinstance(stage, SagaStage) and await stage.differences(run, run.ctx, event):
+            return f"{doubt}, and {stage.name} now has another request: {ADVICE}"
+    return ""
+
+
 async def _fail_unless_rejected(run: Run, steps: list[str]) -> None:
     """Roll back for interrupted steps that no run has waited for. One may have been rejected since this run began."""
     effects = run.steps.unclaimed(await read_saga(run.saga))
@@ -544,13 +596,7 @@ def _is_agent_tool(run: Run, call: ToolCall) -> bool:
 
 def _restore_state(run: Run) -> dict[str, Any]:
     """Put back this run's inputs, outputs and status, if another invocation has replaced them during a pause."""
-    keys = {
-        "saga_id",
-        "saga_status",
-        "saga_reason",
-        "saga_unproven",
-        *output_keys([*run.sequence.sub_agents, *run.agents]),
-    }
+    keys = {*_RESULT_KEYS, *output_keys([*run.sequence.sub_agents, *run.agents])}
     own: dict[str, Any] = {}
     before = takewhile(lambda each: each.id != run.whole.first.id, run.whole.invocation())
     for key in {key for each in before if each.author == USER for key in each.actions.state_delta if ":" not in key}:

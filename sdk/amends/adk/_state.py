@@ -28,8 +28,10 @@ from amends.adk._masks import (
     without_excluded,
 )
 from amends.adk._outputs import SOURCE, UnknownValueError, with_secrets
+from amends.adk._own_steps import assume
 from amends.adk._restarts import is_custom
 from amends.adk._resume import is_loop
+from amends.adk._run import DELEGATE
 from amends.adk._values import canonical, fields_of, holds_secrets
 from amends.errors import AmendsError, DefinitionError
 
@@ -135,6 +137,7 @@ class FreshState(Mapping[str, Any]):
         before = invocation[: next(number for number, each in enumerate(invocation) if each.id == run.whole.first.id)]
         self._phase, self._whole = [*run.history.events(), *_nested(run, ctx)], [*whole, *_nested(run, ctx)]
         self._before, self._all, self._invocation = before, [*before, *self._whole], run.whole.first.invocation_id
+        self._given, self._start = run.given, run.whole.first
         self._has_secrets = False
         self.read: dict[str, object] = {}
         self._values: dict[str, Any] = {}
@@ -151,7 +154,7 @@ class FreshState(Mapping[str, Any]):
         event, value = self._stored(key)
         if not (event and STEP in (event.custom_metadata or {})) and not self._source(key, event):
             value = self._unmasked(key, value)
-            if event.author != USER if event else ":" in key:
+            if (event.author != USER if event else ":" in key) or self._given.is_pending(self._start, key):
                 self._copies[key] = value
         self.read[key], author = value, event and self._author(event)
         if event and text_of(event) and getattr(author, "output_key", None) == key:
@@ -216,16 +219,33 @@ class FreshState(Mapping[str, Any]):
         is_result = event is not None and event.author != USER and ":" not in key
         if self._stage is not None and (is_output or is_result):
             self.write_of(key, required=True)
-        if key.startswith("temp:") or last is None or last is event:
+        if self._given.is_unstored(self._start, key) and _last_write(self._whole, key) is None:
+            return event, self._as_given(key, last)
+        if key.startswith("temp:") or last is None:
             return event, self._state[key]
-        if canonical(self._state.get(key)) != canonical(last.actions.state_delta[key]):
-            if event and last.invocation_id == self._invocation and last not in self._all:
+        is_assigned = _is_changed(self._state.get(key), last, key)
+        if is_assigned and not self._given.is_outside(key, self._state.get(key)):
+            is_shared = last.invocation_id == self._invocation and last not in self._all
+            if event and is_shared and _is_changed(self._state.get(key), event, key):
                 raise UnknownValueError(key, "a parallel agent wrote it too, and it was then changed in place")
             return event, self._state[key]
         if event is not None:
-            return event, event.actions.state_delta[key]
+            return event, self._state[key] if last is event and not is_assigned else event.actions.state_delta[key]
         is_output = is_output or key in output_keys(self._run.started.values())
         return None, self._state[key] if ":" in key else self._inherited(key, is_output=is_output)
+
+    def _as_given(self, key: str, last: Event | None) -> Any:
+        """Return the value with which the saga began, unless the sequence's own code has assigned another."""
+        given, run, value = self._given, self._run, self._state.get(key)
+        is_stored = last is not None and not _is_changed(value, last, key)
+        may_assign = not run.ctx.branch or DELEGATE.get() or any(map(is_custom, run.started.values()))
+        if may_assign and not (given.is_unchanged(key) or is_stored or given.is_outside(key, value)):
+            return self._state[key]
+        if not key.startswith("temp:") or not given.has_changed(self._start, key):
+            return given.at_start(self._start, key) if key in self._state or ":" not in key else self._state[key]
+        # Each run may have its own credential in such a key, so the new value is no reason to roll back.
+        assume(run, f"the state key {key!r} has another value than when the saga began")
+        return self._state[key]
 
     def _inherited(self, key: str, *, is_output: bool) -> Any:
         """Return the value of a key that this run did not write, as it was before any later invocation."""
@@ -286,6 +306,8 @@ class FreshState(Mapping[str, Any]):
         is_untracked = key.startswith("temp:") and key in self._state and _last_write(self._all, key) is None
         if not required or is_untracked:  # A temp: key ends with its invocation.
             return event
+        if events is self._all and self._given.is_pending(self._start, key) and not _last_write(self._whole, key):
+            return event
         if key.startswith("temp:") and key not in self._state:
             raise StaleInputError(f"the state key {key!r} is not set, and ADK drops a temp: key at each pause")
         if event is None:
@@ -329,6 +351,10 @@ def _last_write(events: list[Event], key: str) -> Event | None:
         value = value_digest(last.actions.state_delta[key])
         written.sort(key=lambda each: value_digest(each.actions.state_delta.get(key)) != value)
     return next(iter(written), None)
+
+
+def _is_changed(value: object, event: Event, key: str) -> bool:
+    return value_digest(value) != value_digest(event.actions.state_delta.get(key))
 
 
 def _parts(value: Any) -> list[tuple[Any, Any]]:

@@ -1,0 +1,156 @@
+"""The state that the code above a sequence gives it. A saga keeps the values that it began with.
+
+No event holds such a value if code has assigned it to `session.state`, or if a node has set it: ADK stores a node's
+changes only when the node pauses or ends. A saga's first event therefore has a digest of each value. It has no values,
+because they may be sensitive.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, cast
+
+from amends.adk._history import GIVEN, is_parallel, is_within
+from amends.adk._inputs import value_digest
+from amends.adk._outputs import UnknownValueError
+
+if TYPE_CHECKING:
+    from google.adk.agents.context import Context
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+
+
+NODE: ContextVar[Context | None] = ContextVar("amends_adk_node", default=None)
+"""The last sequence that this task has started as a node. ADK gives `_run_async_impl` no access to its context."""
+
+
+def node_of(ctx: InvocationContext) -> Context | None:
+    """Return the context of a sequence that is itself a node."""
+    node = NODE.get()
+    is_own = node is not None and node.session is ctx.session and node.node_path == ctx.node_path
+    return node if is_own else None
+
+
+def _pending_above(node: Context) -> dict[str, Any]:
+    """Return what the nodes and tools above a node have set. A parallel node may have replaced it in the session."""
+    pending, parent = dict[str, Any](), node.parent_ctx
+    while parent is not None:
+        for key, value in parent.actions.state_delta.items():
+            last = _last_change(node.session.events, key)
+            is_replaced = (  # by a node that this parent has run since
+                last is not None
+                and is_within(last.node_info.path, parent.node_path, "/")
+                and last.node_info.path != parent.node_path
+                and not is_parallel(last.branch, node.branch)
+                and _holds(last, key, node.session.state.get(key))
+            )
+            if not is_replaced:
+                pending.setdefault(key, value)
+        parent = parent.parent_ctx
+    return pending
+
+
+class Given:
+    """The state when a run entered the sequence.
+
+    Attributes:
+        digests: The digest of each value.
+    """
+
+    def __init__(self, ctx: InvocationContext) -> None:
+        self._ctx, self._found = ctx, dict(ctx.session.state)
+        self._pending = _pending_above(node) if (node := node_of(ctx)) else {}
+        self._values = {**self._found, **self._of_own_branch(), **self._pending}
+        self.digests = {key: value_digest(value) for key, value in self._values.items()}
+        changes = {key: each for each in ctx.session.events for key in each.actions.state_delta}
+        self._unstored = {
+            key
+            for key, value in self._values.items()
+            if key in self._pending
+            or (not key.startswith(("user:", "app:")) and not (key in changes and _holds(changes[key], key, value)))
+        }
+        self._later: list[Given] = []
+        """The entries of parallel sequences since this one."""
+        entries: list[Given] = ctx.agent_states.setdefault("amends:given", {}).setdefault("entries", [])
+        for each in entries:
+            each._later += [self] if is_parallel(each._ctx.branch, ctx.branch) else []  # noqa: SLF001 - same class
+        entries += [self] if ctx.branch else []
+
+    def _of_own_branch(self) -> dict[str, Any]:
+        """Return the values from this branch that a parallel branch has replaced."""
+        ctx, state, own, found = self._ctx, self._ctx.session.state, dict[str, "Event"](), dict[str, Any]()
+        for event in (each for each in ctx.session.events if each.invocation_id == ctx.invocation_id):
+            for key in event.actions.state_delta:
+                if not is_parallel(event.branch, ctx.branch):
+                    own[key] = event
+                    found.pop(key, None)
+                elif key in own and is_parallel(event.branch, own[key].branch) and _holds(event, key, state.get(key)):
+                    found[key] = own[key].actions.state_delta[key]
+        return found
+
+    def record(self, *, has_caller: bool) -> dict[str, Any]:
+        """Return the `GIVEN` metadata for a saga that begins now. Only a caller can give a `temp:` key to one saga."""
+        keys = {key for key in self._values if has_caller or key in self._pending or not key.startswith("temp:")}
+        digests = {key: self.digests[key] for key in sorted(keys)}
+        return {"digests": digests, "unstored": sorted(self._unstored & keys), "pending": sorted(self._pending)}
+
+    def _recorded(self, start: Event) -> dict[str, Any]:
+        """Return a saga's `GIVEN` metadata. An earlier release recorded none, so its sagas get this run's values."""
+        return cast("dict[str, Any]", (start.custom_metadata or {}).get(GIVEN) or self.record(has_caller=False))
+
+    def is_pending(self, start: Event, key: str) -> bool:
+        """Return whether a node or a tool had set a key for this saga."""
+        return key in self._recorded(start)["pending"]
+
+    def is_unstored(self, start: Event, key: str) -> bool:
+        """Return whether the saga began with a value that is not that of the key's last event."""
+        return key in self._recorded(start)["unstored"]
+
+    def has_changed(self, start: Event, key: str) -> bool:
+        """Return whether this run was given another value than the saga began with."""
+        return key in self.digests and self._recorded(start)["digests"].get(key) != self.digests[key]
+
+    def at_start(self, start: Event, key: str) -> Any:
+        """Return the value with which a saga began, from this run or from any event.
+
+        Raises:
+            UnknownValueError: Neither has the value.
+        """
+        wanted, events = self._recorded(start)["digests"][key], self._ctx.session.events
+        if self.digests.get(key) == wanted:
+            return self._values[key]
+        changes = [each for each in events if key in each.actions.state_delta]
+        for value in (each.actions.state_delta[key] for each in reversed(changes)):
+            if value_digest(value) == wanted:
+                return value
+        if changes and key not in self._unstored and all(each.invocation_id != start.invocation_id for each in changes):
+            raise UnknownValueError(key, "a later invocation has replaced its initial value")
+        raise UnknownValueError(
+            key,
+            "the saga began with another value, which no event has stored: "
+            "set the same value after a restart, or store it with an event's state_delta",
+        )
+
+    def is_outside(self, key: str, value: object) -> bool:
+        """Return whether the session has a value only because code outside the sequence has assigned it."""
+        if any(each.has_unstored(key, value) for each in (self, *self._later)):
+            return True
+        events = (each for each in self._ctx.session.events if each.invocation_id == self._ctx.invocation_id)
+        # A parallel sequence restores its own values when it resumes.
+        return any(is_parallel(each.branch, self._ctx.branch) and _holds(each, key, value) for each in events)
+
+    def has_unstored(self, key: str, value: object) -> bool:
+        return key in self._unstored and self._values[key] is value
+
+    def is_unchanged(self, key: str) -> bool:
+        """Return whether the session still has the value that it had when this run entered the sequence."""
+        return self._ctx.session.state.get(key) is self._found.get(key)
+
+
+def _last_change(events: list[Event], key: str) -> Event | None:
+    return next((each for each in reversed(events) if key in each.actions.state_delta), None)
+
+
+def _holds(event: Event, key: str, value: object) -> bool:
+    changes = event.actions.state_delta
+    return key in changes and (changes[key] is value or value_digest(changes[key]) == value_digest(value))
