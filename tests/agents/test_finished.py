@@ -11,7 +11,7 @@ from tests.agents.apps import pending
 from tests.agents.chat import agent, effects, rehearsed, work
 from tests.agents.test_calls import as_node
 from tests.agents.test_replays import in_turn
-from tests.agents.test_restarts import buying
+from tests.agents.test_restarts import FORMS, Coded, buying
 from tests.agents.test_rollbacks import in_workflow
 from tests.agents.test_stages import COMMITTED
 
@@ -145,3 +145,23 @@ async def test_model_after_the_commit_does_not_send_again_after_its_answer(chat)
     mailer.model.calls.append(call)
     assert (await chat.resume(), effects) == (COMMITTED, ["cup", "tea"])
     assert chat.state["saga_after_error"] == "ADK asked buyer again after its answer, and it repeats tea"
+
+
+@pytest.mark.parametrize("resume", FORMS)
+@pytest.mark.parametrize("second", ["tea", "cup"])
+@rehearsed
+async def test_step_of_a_single_turn_agent_belongs_to_a_caller_outside_sub_agents(chat, resume, second):
+    def boss(item):
+        buyer = agent(f"{item}_buyer", item, mode="single_turn")
+        return agent(f"{item}_boss", (buyer.name, {"request": "buy"}), sub_agents=[buyer])
+
+    bosses, choices = {item: boss(item) for item in ("tea", "cup")}, iter(["tea", second])
+
+    async def code(state):
+        yield bosses[next(choices)]
+
+    root = in_workflow(chat.sequence(Coded(name="router", code=code), resume=resume))
+    await chat.start(root, True, kill=lambda event: event.author == "tea_boss" and event.actions.end_of_agent)
+    status, _ = await chat.resume()
+    expected = "committed" if second == "tea" else "compensated" if resume == "rerun" else "unproven"
+    assert (status, effects[:2]) == (expected, list(dict.fromkeys(["tea", second])))

@@ -66,6 +66,8 @@ class World:
             self.counts["kills"] += 1
             self.log.append("kill")
             self.process.kill()
+            for event in {each.branch: each for each in self.events()}.values():
+                self.stop_at(event)
 
     async def take_effect(self, saga_id, step, job):
         if step.startswith(("approved", "asking")) and not any(
@@ -223,10 +225,15 @@ class World:
             self.log.append("stop reading")
             self.counts["stops"] += 1
             self.stopped = True
-        is_login = any(each.name == "adk_request_credential" for each in event.get_function_calls())
-        if is_login and "@" in (event.branch or "") and (self.stopped or self.process.dead):
-            self.excuses.add("ADK lost the results of a sub-agent's other calls")
+        if self.stopped or self.process.dead:
+            self.stop_at(event)
         return self.stopped
+
+    def stop_at(self, event):
+        is_login = any(each.name == "adk_request_credential" for each in event.get_function_calls())
+        is_login |= bool(event.actions.requested_auth_configs and event.actions.requested_tool_confirmations)
+        if is_login and "@" in (event.branch or ""):
+            self.excuses.add("ADK lost the results or questions of a sub-agent's other calls")
 
     async def send(self, process, parts, on_event):
         runner = process.runner(build_app(self, process.client), self.case.resumable)

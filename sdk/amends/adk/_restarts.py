@@ -35,6 +35,7 @@ from amends.adk._history import (
     UNCLAIMED,
     ancestors,
     descendants,
+    is_under_call,
     text_of,
     writes,
 )
@@ -152,14 +153,18 @@ class Restarts:
         self._steps, outer = steps, len(path_of(sequence)) - 1
         self.paths = {each.name: path_of(each)[outer:] for each in (sequence, *descendants(agents))}
         self.loaded = {each.id for each in events}
+        callers: dict[str | None, Path] = {}
         for position, event in enumerate(events):
             metadata = event.custom_metadata or {}
             self._dropped |= metadata.get(DROPPED, {})
             self.assumptions |= dict.fromkeys(metadata.get(ASSUMED, ()), True)
             recorded: Path = tuple((name, custom) for name, custom in metadata.get(PATH, ()))
             self.paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)} | self.paths
-            if (path := recorded or self.paths.get(event.author)) is None:
+            own = recorded or self.paths.get(event.author)
+            # The events of a tool's node record no path. Its steps belong to the turn of the model that called it.
+            if not (path := own or next((each for call, each in callers.items() if is_under_call(event, call)), ())):
                 continue
+            callers |= dict.fromkeys((each.id for each in event.get_function_calls()), path)
             calls = {call_digest(event.id, each.id) for each in event.get_function_calls()}
             added = [name for name in effects if name == metadata.get(STEP) or (calls and call_of(name) in calls)]
             listed: dict[str, str] = event.actions.state_delta.get(OWN_STEPS, {})
@@ -167,7 +172,7 @@ class Restarts:
             for name, owner in (dict.fromkeys(added, "") | listed | metadata.get(RECEIVED, {})).items():
                 if name in effects:
                     self._add(name, position, self.paths.get(owner, path), owner, is_finished=RECEIVED not in metadata)
-            if RECEIVED not in metadata:
+            if own and RECEIVED not in metadata:
                 self._track(event, position, path)
                 self.close(event)
 
