@@ -24,6 +24,7 @@ from amends.langgraph._internals import (
     is_by_id,
     is_supported,
     routed_nodes,
+    sent_nodes,
     triggers,
 )
 from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
@@ -58,6 +59,10 @@ FINAL_NOTE, RETURNED_NOTE = "amends_final", "amends_returned"
 INVALID_STATE = (ValueError, TypeError)
 """What `aget_state` raises if the stored state does not fit the next node's Pydantic model or dataclass."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
+UNSEEN_BREAKPOINT = (
+    "a failed call may have stopped at a breakpoint, which this Command would pass; "
+    "resume with None to get that pause, and send the Command again"
+)
 
 
 class _Answer(NamedTuple):
@@ -117,7 +122,7 @@ class Invocation:
 
     async def inspect(self, client: SagaClient) -> None:
         """Refuse a call that does not fit the thread. This comes before the saga is created."""
-        thread, address, given = self.thread, self._config.get("configurable", {}), self._input
+        thread, address, given = self.thread, self._merged.get("configurable", {}), self._input
         if not await is_supported():
             raise GraphRunError(
                 "amends.langgraph cannot follow the tasks of this langgraph release; upgrade amends, "
@@ -126,10 +131,8 @@ class Invocation:
         if not self._starts and given is not None and given.resume is None and not (given.update or given.goto):
             raise GraphRunError("the Command is empty: resume=None is no answer; pass None to continue without one")
         latest = await thread.get()
-        if address.get("checkpoint_ns") or checkpoint_of(self._config) not in (
-            None,
-            latest and latest.checkpoint["id"],
-        ):
+        is_latest = checkpoint_of(self._config) in (None, latest and latest.checkpoint["id"])
+        if not is_latest or checkpoint_of(self._graph.config or {}) or address.get("checkpoint_ns"):
             raise GraphRunError(TIME_TRAVEL)
         self._own = await thread.latest_of(self._saga_id)
         if self._own is not None:
@@ -164,7 +167,8 @@ class Invocation:
         resume = None if self._starts or self._input is None else self._input.resume
         if resume is not None:
             with suppress(*INVALID_STATE):  # no question waits, and the saga may have an outcome to report
-                pending = [each.id for each in (await self.state(latest=True)).interrupts]
+                state = await self.state(latest=True)
+                pending = [each.id for each in await self._unanswered(state) or state.interrupts]
                 returned = {key for _, questions in await self.thread.notes(RETURNED_NOTE) for key in questions}
                 self._shown = pending if returned.intersection(pending) else []
         async with self._turn.take(saga_is_open, wait):
@@ -176,15 +180,21 @@ class Invocation:
         if self._returning is not None:  # as late as possible, because nothing shows whether a killed call has returned
             await self.thread.note(RETURNED_NOTE, str(self._returning), list(self._returning))
 
-    async def returns(self, state: StateSnapshot) -> None:
-        """Remember that the caller is about to get a pause. Until then, no plain answer or None can be meant for it."""
+    async def returns(self, state: StateSnapshot) -> tuple[Interrupt, ...]:
+        """Return the questions of a pause that the caller is about to get. No earlier resume can be meant for it."""
         self._returning = await self._pause(state)
+        return await self._unanswered(state)
+
+    async def _unanswered(self, state: StateSnapshot) -> tuple[Interrupt, ...]:
+        """LangGraph lists an answered question until its node ends, which a crash or a subgraph's breakpoint delays."""
+        answered = await self._accepted() if state.interrupts else {}
+        return tuple(each for each in state.interrupts if each.id not in answered)
 
     async def _pause(self, state: StateSnapshot) -> _Pause:
         """Identify the pause at which the saga's last run has stopped."""
         heads = (await self.thread.heads(self._saga_id)).values()
         latest = max((each.checkpoint["id"] for each in heads), default="")
-        return _Pause(latest, sorted(each.id for each in state.interrupts))
+        return _Pause(latest, sorted(each.id for each in await self._unanswered(state)))
 
     def check_saga(self, saga: Saga) -> None:
         """Refuse a saga that another thread or input began. One from `client.attach` has no labels to compare."""
@@ -206,14 +216,15 @@ class Invocation:
         pause = await self._pause(state)
         returned = [_Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
         self._pending, self._is_returned = state.interrupts, pause in returned
+        has_failed = all(each.checkpoint_id != pause.checkpoint_id for each in returned)
+        must_wait = has_failed and await self._may_be_at_breakpoint(state)
         if self._starts or (self._input is None and self._turn.overlapped):
             await self._repeat(state)
         elif self._input is None:
-            if all(each.checkpoint_id != pause.checkpoint_id for each in returned):  # the call continues after a crash
-                self.stays_paused = await self._may_be_at_breakpoint(state)
+            self.stays_paused = must_wait
         elif self._input.resume is not None:
-            await self._claim_answers(state, self._input)
-        elif await self._is_applied(state, self._input, []):
+            await self._claim_answers(state, self._input, must_wait=must_wait)
+        elif await self._is_applied(state, self._input, [], must_wait=must_wait):
             await self._repeat(state)
 
     async def _resumable_state(self) -> StateSnapshot:
@@ -253,17 +264,34 @@ class Invocation:
         if len(lineage) == 1:
             return
         waiting, tasks = Counter[str](), [(await self._graph.aget_state(each.config)).tasks for each in lineage]
-        for checkpoint, before in zip(lineage[1:], tasks[1:], strict=True):
-            waiting |= Counter(task.name for task in before if task.id not in empty_tasks(checkpoint))
-            waiting |= Counter(routed_nodes(command_writes(checkpoint)))
-        # A node's first entry in `versions_seen` is the only trace of `update_state(as_node=...)`.
-        replaced = lineage[0].checkpoint["versions_seen"].keys() - lineage[-1].checkpoint["versions_seen"].keys()
+        # `as_node=name` gives a node an empty first entry in `versions_seen`. `as_node=END` fills the entry of each
+        # waiting node, except that of a `Send`, for which only `as_node=name` stores a result.
+        seen, seen_before = (each.checkpoint["versions_seen"] for each in (lineage[0], lineage[-1]))
+        replaced = {node for node, versions in seen.items() if not versions and node not in seen_before}
+        results, sent = set[str](), set[str]()
+        for checkpoint, listed in zip(lineage[1:], tasks[1:], strict=True):
+            before = [task for task in listed if task.id not in empty_tasks(checkpoint)]
+            waiting |= Counter(task.name for task in before) | Counter(routed_nodes(command_writes(checkpoint)))
+            results |= {task.name for task in before if task.result is not None}
+            sent |= sent_nodes(checkpoint)
+        replaced -= sent - results
         if lost := waiting - Counter([*replaced, *(task.name for task in tasks[0])]):
             raise GraphRunError(
                 f"the graph was waiting for {', '.join(sorted(lost))}, whose task or result update_state has dropped; "
                 f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']} with Command(update=..., goto=...) "
                 "as its values, to schedule these nodes again, or abort the saga"
             )
+        await self._check_restarts(namespace, lineage[-1], {task.name for task in tasks[0]})
+
+    async def _check_restarts(self, namespace: str, edited: CheckpointTuple, nodes: set[str]) -> None:
+        """Refuse an edit that restarts a subgraph with `checkpointer=True`. Its reducers would count twice."""
+        for name, head in (await self.thread.heads(self._saga_id)).items():
+            is_inside = head.metadata.get("parents", {}).get(namespace) == edited.checkpoint["id"]
+            if is_inside and ":" not in name and nodes.intersection(name.split("|")):
+                raise GraphRunError(
+                    f"after update_state, subgraph {name!r} with checkpointer=True would start again on the state that "
+                    "it has already changed; abort the saga, and call update_state only on the subgraph's config"
+                )
 
     async def _subgraph_heads(self, state: StateSnapshot) -> dict[str, CheckpointTuple]:
         """Return the last checkpoint that the saga wrote in each subgraph of the current superstep, by namespace."""
@@ -287,9 +315,7 @@ class Invocation:
             return
         self._turn.invoked = True
         tasks.subgraph_nodes = {name for name, node in self._graph.nodes.items() if isinstance(node.bound, Pregel)}
-        # An answer from a call that started no node does not count, because that call's `update` may be lost.
-        accepted = {*self._fresh, *(slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE))}
-        stored = {key: each for key, each in (await self._answers()).items() if each.slot in accepted}
+        stored = await self._accepted(*self._fresh)
         answers = {key: self._fresh.get(each.slot, each.value) for key, each in stored.items()}  # keeps a tuple a tuple
         # Only a resume without an answer, from a caller who has seen the questions, lets a node withdraw its question.
         withdraws = self._is_returned and all(each.id not in answers for each in self._pending)
@@ -353,7 +379,8 @@ class Invocation:
 
     async def _repeat(self, state: StateSnapshot) -> None:
         """A repeated call continues a crashed run, but is no approval: None would pass a breakpoint."""
-        self._input, self.stays_paused = None, bool(state.interrupts) or await self._may_be_at_breakpoint(state)
+        self._input = None
+        self.stays_paused = bool(await self._unanswered(state)) or await self._may_be_at_breakpoint(state)
 
     async def _may_be_at_breakpoint(self, state: StateSnapshot) -> bool:
         before, after = (
@@ -371,7 +398,7 @@ class Invocation:
             for namespace, head in (await self._subgraph_heads(state)).items()
         )
 
-    async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
+    async def _claim_answers(self, state: StateSnapshot, command: Command[Any], *, must_wait: bool) -> None:
         """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.
 
         LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.
@@ -398,6 +425,10 @@ class Invocation:
                 "send them in their own Command, and then answer"
             )
         await self._check_first(fresh)
+        if fresh.keys() <= (await self._accepted()).keys():
+            self.stays_paused = await self._subgraph_waits(state)
+        elif must_wait:
+            raise GraphRunError(UNSEEN_BREAKPOINT)
         if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
             command = replace(command, update=None, goto=())
         invalid = await self.thread.notes(INVALID_NOTE)
@@ -422,12 +453,21 @@ class Invocation:
         )
         return {each.slot.rstrip("+"): each for each in stored if each.slot not in invalid}
 
-    async def _is_applied(self, state: StateSnapshot, command: Command[Any], interrupts: list[str]) -> bool:
+    async def _accepted(self, *slots: str) -> dict[str, _Answer]:
+        """Return the answers in `slots` and those whose call has started a node. Others may have lost their update."""
+        accepted = {*slots, *(slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE))}
+        return {key: each for key, each in (await self._answers()).items() if each.slot in accepted}
+
+    async def _is_applied(
+        self, state: StateSnapshot, command: Command[Any], interrupts: list[str], *, must_wait: bool = False
+    ) -> bool:
         """Whether an earlier run has stored the command's `update` and `goto`. LangGraph would apply both copies."""
         thread, checkpoint_id, run = self.thread, checkpoint_of(state.config), uuid4().hex
         # Without an answer, nothing ties the command to a checkpoint, and it may have moved the graph past one.
         key = thread.digest([checkpoint_id if interrupts else "", interrupts, command.update, command.goto])
         if all(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE)):
+            if must_wait:
+                raise GraphRunError(UNSEEN_BREAKPOINT)
             await self._check_update(state, command.update)
         others = sum(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE))
         await thread.note(UPDATE_NOTE, key, [key, run, checkpoint_id, await self._count_updates(checkpoint_id), others])

@@ -163,8 +163,7 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
         error = None  # it is not what ended the saga
     if saga.outcome is None:
         state = await invocation.state()
-        await invocation.returns(state)
-        return GraphRun(saga.saga_id, None, state.values, state.interrupts, error)
+        return GraphRun(saga.saga_id, None, state.values, await invocation.returns(state), error)
     final = await invocation.final() if isinstance(saga.outcome, Committed) else None
     if final is None and isinstance(saga.outcome, Committed) and await invocation.thread.inputs():
         raise GraphRunError(

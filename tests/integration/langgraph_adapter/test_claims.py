@@ -9,7 +9,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import ToolException, tool
 from langgraph.func import task
-from langgraph.graph import START, StateGraph
+from langgraph.graph import END, START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, interrupt
 
@@ -460,3 +460,38 @@ async def test_rejected_step_runs_again_in_a_loop(shop, loop):
     await shop.start(graph := shop.chain(pays), required_steps=["pay"])
     assert [((await shop.run(graph, YES)).status, len(calls)) for _ in range(2)] == [("paused", 2), ("committed", 3)]
     assert shop.names("s") == ["pay"]
+
+
+@pytest.mark.parametrize("where", ["graph", "subgraph", "send", "second_send"])
+async def test_update_state_as_end_does_not_drop_an_approval(shop, where):
+    sends = [Send("asks", {})] * (1 + (where == "second_send"))
+    graph = StateGraph(State).add_node(asks).add_conditional_edges(START, lambda _: sends).compile(shop.saver)
+    graph = {"graph": shop.chain(asks), "subgraph": shop.chain(shop.chain(asks, subgraph=True))}.get(where, graph)
+    run = await shop.start(graph)
+    if where == "second_send":
+        await shop.run(graph, Command(resume={run.interrupts[0].id: True}))
+    await graph.aupdate_state(await edited_config(shop, graph, where == "subgraph"), None, as_node=END)
+    with pytest.raises(GraphRunError, match="update_state has dropped"):
+        await shop.run(graph, None)
+
+
+async def test_update_state_stands_in_for_the_node_of_a_send(shop):
+    builder = StateGraph(State).add_sequence([asks, ("pay", buys("tea"))])
+    builder.add_conditional_edges(START, lambda _: Send("asks", {}))
+    await shop.start(graph := builder.compile(shop.saver))
+    await graph.aupdate_state(shop.config, {"notes": ["approved"]}, as_node="asks")
+    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea"])
+
+
+async def test_update_state_does_not_restart_a_subgraph_on_its_half_finished_state(shop):
+    await shop.start(graph := shop.chain(shop.chain(buys("tea"), asks, checkpointer=True)))
+    await graph.aupdate_state(shop.config, {"notes": ["note"]})
+    with pytest.raises(GraphRunError, match="would start again"):
+        await shop.run(graph, None)
+
+
+async def test_checkpoint_that_is_bound_to_the_graph_is_refused_as_time_travel(shop):
+    await shop.start(graph := shop.chain(buys("tea"), asks))
+    earlier = (await graph.aget_state(shop.config)).parent_config
+    with pytest.raises(GraphRunError, match="time travel"):
+        await shop.run(graph.with_config(earlier), None)

@@ -285,3 +285,32 @@ async def test_repeated_resume_does_not_pass_a_pause_that_no_call_has_returned(s
     assert (run.status, shop.log) == ("paused", [])
     given = Command(resume={each.id: True for each in run.interrupts}) if second == "parallel" else given
     assert ((await shop.run(graph, given)).status, shop.log) == ("committed", ["tea"])
+
+
+@pytest.mark.parametrize("by_id", [False, True])
+@pytest.mark.parametrize("asker", ["subgraph", "caller"])
+async def test_repeated_answer_does_not_pass_the_breakpoint_after_its_question(shop, asker, by_id):
+    first = asks if asker == "subgraph" else lambda _: None
+    subgraph = shop.chain(first, buys("tea"), subgraph=True, interrupt_before=["n1"])
+
+    async def calls(state):
+        await asks(state)
+        await subgraph.ainvoke(state)
+
+    (question,) = (await shop.start(graph := shop.chain(subgraph if asker == "subgraph" else calls))).interrupts
+    for _ in range(2):
+        run = await shop.run(graph, Command(resume={question.id: True}) if by_id else YES)
+        assert (run.status, run.interrupts, shop.log) == ("paused", (), [])
+    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea"])
+
+
+@pytest.mark.parametrize("command", [Command(update={"notes": ["new"]}), YES], ids=["update", "answer"])
+async def test_new_command_does_not_pass_a_breakpoint_that_no_call_has_returned(shop, command):
+    graph = shop.chain(lambda _: None, buys("tea"), subgraph=command is YES, interrupt_before="*")
+    await shop.start(graph := shop.parallel(graph, asks) if command is YES else graph)
+    with patch.object(GraphSaga, "read", side_effect=ConnectionError), pytest.raises(ConnectionError):
+        await shop.run(graph, None)
+    with pytest.raises(GraphRunError, match="may have stopped at a breakpoint"):
+        await shop.run(graph, command)
+    assert ((await shop.run(graph, None)).status, shop.log) == ("paused", [])
+    assert ((await shop.run(graph, command)).status, shop.log) == ("committed", ["tea"])
