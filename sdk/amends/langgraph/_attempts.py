@@ -9,6 +9,8 @@ from traceback import walk_tb
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from amends.langgraph._records import node_of
+
 LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 
 
@@ -40,6 +42,8 @@ class Attempt:
     Attributes:
         place: Names the task, as `task` does, but without the ids that change when a subgraph restarts as a whole.
         steps: The steps whose results the attempt has got, each with the runnable that called it.
+        inputs: The digest of the input of each subgraph that the attempt's own code has invoked.
+        changed: The subgraphs that have resumed and ignored a changed input.
         sources: The runnable that has made each `@task` call or resumed each subgraph, by namespace.
         children: The last attempt of each task that ran directly inside this one.
         unfinished: For each task, this one or one inside it, the reason why the graph must not continue.
@@ -62,6 +66,8 @@ class Attempt:
     arguments: str | None = None
     place: str = ""
     steps: dict[str, UUID | None] = field(default_factory=dict[str, UUID | None])
+    inputs: dict[UUID | None, str] = field(default_factory=dict[UUID | None, str])
+    changed: set[str] = field(default_factory=set[str])
     sources: dict[str, UUID | None] = field(default_factory=dict[str, UUID | None])
     calls: dict[str, str] = field(default_factory=dict[str, str])
     children: dict[str, Attempt] = field(default_factory=dict[str, Any])
@@ -98,6 +104,11 @@ class Attempt:
     def key(self, digest: str) -> str:
         """Name the next question or read with this digest. A restarted task gets the same names."""
         return f"{self.place} {digest} {next(self.counters.setdefault(digest, count()))}"
+
+    def retried_by(self, task: str) -> list[Attempt]:
+        """Return the earlier calls of a `@task` with the same arguments, whose errors the attempt has caught."""
+        same = (each for each in self.children.copy().values() if each.arguments == self.calls[task])
+        return [each for each in same if node_of(each.task) == node_of(task) and each.is_caught]
 
     def nodes(self, run_id: UUID | None) -> list[Attempt]:
         """Return the tasks of the subgraph that has this run id."""

@@ -5,7 +5,7 @@ also lets a graph continue past a caught interrupt, a failed `@task` and a branc
 task stores a record of the steps that it claims and of the work that it leaves unfinished:
 
 * An attempt claims the steps whose results it got. It takes over the records of the subgraph tasks that ran inside it.
-* It does not claim the steps of a runnable that a retry or a fallback has replaced.
+* It does not claim the steps of a runnable or a `@task` that a retry or a fallback has replaced.
 * An attempt that resumes a subgraph also has the claims of the checkpoint that the subgraph resumed from.
 * A `@task` counts only through a caller that calls it with the same arguments. It may end after that caller.
 * A task has the record of its last attempt. If concurrent runs both ran it, it has the claims that they share.

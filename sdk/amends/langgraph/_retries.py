@@ -52,6 +52,9 @@ class Runs:
         self._replaced.update([each for each, its in failed if replaces_all or its == job])
         siblings[run_id] = job
 
+    def replace(self, run_id: UUID) -> None:
+        self._replaced.add(run_id)
+
     def parent(self, reported: UUID | None, current: UUID | None) -> UUID | None:
         """Return the parent of a new run. `with_fallbacks` reports its own parent for the runnables that it invokes."""
         return current if current in self._fallbacks and self._parents[current] == reported else reported

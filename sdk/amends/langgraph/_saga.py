@@ -12,7 +12,7 @@ from langchain_core.runnables import ensure_config
 from amends._client.attached_saga import AttachedSaga
 from amends._client.claims import steps_with_effects
 from amends._client.sync_sagas import SyncAttachedSaga
-from amends.errors import SagaNotRunningError, StepRejected
+from amends.errors import SagaNotRunningError, StepNameInUseError, StepRejected
 from amends.langgraph._executor import NodeRunner
 from amends.langgraph._reasons import dropped_error
 from amends.langgraph._tasks import Tasks
@@ -105,22 +105,35 @@ class GraphSaga(AttachedSaga):
 
     async def _call(self, name: str, method: Any, request: Any = None, **options: Any) -> Any:
         self._running()
-        guard = self.tasks.watchdog.guard
-        if options.get("read_only"):
-            read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
-            name = await guard(self.tasks.name_read(name, self._thread.digest([read.method, read.request.value])))
-            return await super().call(name, method, request, **options)
-        name = self.tasks.name_step(name, key := self.tasks.call_key(name))
+        send = partial(super().call, method=method, request=request, **options)
+        if not options.get("read_only"):
+            return await self._act(name, self.tasks.call_key(name), send)
+        read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
+        key = self.tasks.call_key(f"{name} {self._thread.digest([read.method, read.request.value])}")
+        name = await self.tasks.watchdog.guard(self.tasks.name_read(self.tasks.name_step(name, key), key))
+        return await self._send(name, key, send)
+
+    async def _act(self, step: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
+        name, guard = self.tasks.name_step(step, key), self.tasks.watchdog.guard
         attempt = await guard(self.tasks.request(name))
         try:
-            result = await super().call(name, method, request, **options)
+            result = await self._send(name, key, send)
+        except StepNameInUseError:
+            if not self.tasks.is_rejected(name, key):
+                raise
+            self.tasks.discard(name)
+            return await self._act(step, f"{key}+", send)  # the rejected request had no effect, so it may change
+        await guard(self.tasks.claim(name, attempt))
+        return result
+
+    async def _send(self, name: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
+        try:
+            return await send(name)
         except (StepRejected, SagaNotRunningError) as error:
             self.tasks.discard(name)
             if isinstance(error, StepRejected):
-                await guard(self.tasks.note_rejection(name, key))
+                await self.tasks.watchdog.guard(self.tasks.note_rejection(name, key))
             raise
-        await guard(self.tasks.claim(name, attempt))
-        return result
 
     def _required(self, name: str, request: Callable[[], Awaitable[Any]]) -> Any:
         """Return a coroutine for the request. Its node fails if it ends before the coroutine has started."""

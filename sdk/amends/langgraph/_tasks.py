@@ -21,6 +21,7 @@ from langchain_core.tracers.context import register_configure_hook
 from langgraph.callbacks import GraphCallbackHandler
 from langgraph.constants import END
 from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
+from langgraph.pregel import Pregel
 from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel
 
@@ -68,7 +69,7 @@ if TYPE_CHECKING:
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
 PLAIN_NOTE, READ_NOTE, REJECTED_NOTE = "amends_plain_answer", "amends_read", "amends_rejected"
-INPUT_NOTE, USED_NOTE = "amends_subgraph_input", "amends_used_input"
+INPUT_NOTE, USED_NOTE, STOPPED_NOTE = "amends_subgraph_input", "amends_used_input", "amends_stopped_input"
 MANAGED_KEYS = ("remaining_steps", "is_last_step")
 """LangGraph computes these state keys again in each run."""
 OUT_OF_STEPS_REPLY = "Sorry, need more steps to process this request."
@@ -108,7 +109,6 @@ class Tasks(GraphCallbackHandler):
         self._callers: dict[str, Attempt] = {}
         self._ended: list[Attempt] = []
         self._plain_runs = set[UUID | None]()
-        self._inputs: dict[UUID | None, str] = {}
         self._subgraph_counts: dict[str, int] = {}
         self._tree = Runs()
         self._holders: dict[str, set[UUID | None]] = {}
@@ -140,7 +140,7 @@ class Tasks(GraphCallbackHandler):
         if run_id in self._runs or run_id == self._root:
             return
         metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), self._parent(details)
-        task, attempt, call = metadata.get(TASK_KEY), self._runs.get(parent), starting_call()
+        task, attempt, call, digest = metadata.get(TASK_KEY), self._runs.get(parent), starting_call(), None
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
             attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt))
             if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
@@ -156,13 +156,15 @@ class Tasks(GraphCallbackHandler):
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
         elif attempt is not None and not isinstance(inputs, Command | None):  # it may be a subgraph
-            self._inputs[run_id] = self._digest(_without_managed_keys(inputs))
+            digest = self._digest(_without_managed_keys(inputs))
+            is_node = attempt.parent is None and node_of(attempt.task) in self.subgraph_nodes
+            if isinstance(call.get("self"), Pregel) and not is_node:
+                attempt.inputs[run_id] = digest
             resume_only_own_call(call, attempt.task)
         self._enter(run_id, parent, attempt, self._tool_calls.get(parent))
         if attempt is not None and attempt.run_id != run_id:
             runnable = call.get("self")
-            job = (id(runnable), details.get("name"), self._inputs.get(run_id))
-            self._tree.start(run_id, job, details, runnable)
+            self._tree.start(run_id, (id(runnable), details.get("name"), digest), details, runnable)
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = self._parent(details)
@@ -200,6 +202,9 @@ class Tasks(GraphCallbackHandler):
         if (caller := self._runs.get(_run_id())) is not None:
             self._callers[task], caller.sources[task] = caller, _run_id()
             caller.calls[task] = digest = self._digest(arguments)
+            for failed in caller.retried_by(task):
+                self._tree.replace(failed.run_id)
+                caller.sources[failed.task] = failed.run_id
             replayed = {each.arguments for each in self._records.last(task) if not each.failed}
             if replayed - {digest} and (USED_NOTE, (caller.task, task)) in self._notes:
                 self._refuse(caller, CHANGED_INPUT)
@@ -248,10 +253,12 @@ class Tasks(GraphCallbackHandler):
             self._refuse(attempt, DETACHED.format("interrupt() in {}"))
         elif isinstance(error, GraphInterrupt):
             self._interrupted(attempt)
+            if run_id in attempt.inputs and not error.args[0]:  # a subgraph has stopped at a breakpoint
+                self._note(STOPPED_NOTE, attempt.task, attempt.inputs[run_id])
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
-        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, REJECTED_NOTE):
+        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE):
             self._notes |= {(kind, tuple(value)): True for value in await self._thread.notes(kind)}
         for step, path in await self._read():
             if step in effects:
@@ -284,9 +291,12 @@ class Tasks(GraphCallbackHandler):
         self._note(REJECTED_NOTE, step, key)
         await self.store_notes()
 
-    async def name_read(self, step: str, request: str) -> str:
+    def is_rejected(self, step: str, key: str) -> bool:
+        """Whether this call was rejected under this name before a restart."""
+        return (REJECTED_NOTE, (step, key)) in self._notes
+
+    async def name_read(self, step: str, key: str) -> str:
         """Return the name for a read-only call. Each call after the first gets a suffix, so that it reads again."""
-        key = self.call_key(f"{step} {request}")
         await self._thread.note(READ_NOTE, step, [step, key])
         return step if [step, key] in await self._thread.notes(READ_NOTE) else f"{step[:47]}_{self._digest(key)}"
 
@@ -368,7 +378,7 @@ class Tasks(GraphCallbackHandler):
         return bool(holders & earlier)
 
     def _calls(self, attempt: Attempt) -> dict[str, str]:
-        """Return the attempt's `@task` calls, without those of a runnable that was replaced."""
+        """Return the attempt's `@task` calls, without those that a retry or a fallback has replaced."""
         calls = attempt.calls.copy()
         return {task: each for task, each in calls.items() if self._tree.counts(attempt.sources.get(task))}
 
@@ -389,16 +399,20 @@ class Tasks(GraphCallbackHandler):
             if error := self.errors.get(each.task):
                 raise error
             if each.parent is not None:
+                if each.graph in each.parent.changed:
+                    raise self._refuse(each.parent, CHANGED_INPUT)
                 self._note(USED_NOTE, each.parent.task, each.graph if each.arguments is None else each.task)
 
     def _check_input(self, caller: Attempt, namespace: str, run_id: UUID | None) -> None:
-        """Refuse a new input for a resumed subgraph that has a question or a step. LangGraph would ignore it."""
-        if run_id not in self._inputs or (caller.parent is None and node_of(caller.task) in self.subgraph_nodes):
+        """Refuse a new input for a resumed subgraph once it has a question or a step. LangGraph would ignore it."""
+        if run_id not in caller.inputs:
             return
         call = (caller.task, namespace)
         earlier = {value[2] for kind, value in self._notes.copy() if kind == INPUT_NOTE and value[:2] == call}
-        if earlier - {self._inputs[run_id]} and (USED_NOTE, call) in self._notes:
-            raise self._refuse(caller, CHANGED_INPUT)
+        if earlier - {caller.inputs[run_id]}:
+            caller.changed.add(namespace)
+            if (USED_NOTE, call) in self._notes:
+                raise self._refuse(caller, CHANGED_INPUT)
 
     def _begin(self, attempt: Attempt) -> None:
         self.started = True
@@ -417,7 +431,7 @@ class Tasks(GraphCallbackHandler):
             if attempt.arguments is None:
                 self._use_subgraph(attempt.parent, attempt.graph)
                 attempt.parent.subgraphs.add(attempt.parent_run_id)
-                if (digest := self._inputs.get(attempt.parent_run_id)) is not None:
+                if (digest := attempt.parent.inputs.get(attempt.parent_run_id)) is not None:
                     self._note(INPUT_NOTE, attempt.parent.task, attempt.graph, digest)
                 self._note(PASSED_NOTE, attempt.graph, attempt.superstep)
 
@@ -565,7 +579,10 @@ class Tasks(GraphCallbackHandler):
         return dropped_error(dropped) if dropped else None
 
     async def _skipped(self, attempt: Attempt) -> AsyncIterator[str]:
-        """Yield a reason for each node that a resumed subgraph did not run, and each answer that no question got."""
+        """Yield a reason for each node that a resumed subgraph did not run, and each input or answer that was lost."""
+        stopped = {value[1] for kind, value in self._notes.copy() if kind == STOPPED_NOTE and value[0] == attempt.task}
+        if stopped - (inputs := set(attempt.inputs.values())) and inputs - stopped:
+            yield CHANGED_INPUT.format(node_of(attempt.task))
         for namespace, checkpoint_id in attempt.resumed:
             if (resumed := await self._thread.get(namespace, checkpoint_id)) is None:
                 continue

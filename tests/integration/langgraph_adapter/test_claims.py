@@ -377,7 +377,9 @@ async def test_update_state_does_not_lose_a_finished_branch(shop, nested, second
 
 
 @pytest.mark.parametrize("second", ["tea", "cup"])
-@pytest.mark.parametrize("how", ["runnable", "subgraph", "resumed", "task", "fallback", "loop", "tool", "tool_message"])
+@pytest.mark.parametrize(
+    "how", ["runnable", "subgraph", "resumed", "task", "fallback", "loop", "task_loop", "tool", "tool_message"]
+)
 async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, second):
     choices, errors = iter(["tea", second]), [ToolException()]
 
@@ -393,9 +395,10 @@ async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, sec
         await flaky(state)
 
     async def loops(state):
+        call = subgraph.ainvoke if how == "loop" else task(whole)
         with suppress(ToolException):
-            await subgraph.ainvoke(state)
-        await subgraph.ainvoke(state)
+            await call(state)
+        await call(state)
 
     async def repeats(request, execute):
         with suppress(ToolException):
@@ -414,7 +417,7 @@ async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, sec
         "subgraph": subgraph.with_retry(**retry),
         "resumed": subgraph.with_fallbacks([RunnableLambda(whole)], exceptions_to_handle=(ToolException,)),
         "fallback": RunnableLambda(whole).with_fallbacks([RunnableLambda(chooses)]).with_config(run_name="either"),
-        "loop": loops,
+        **dict.fromkeys(["loop", "task_loop"], loops),
         **dict.fromkeys(["tool", "tool_message"], ToolNode([book], awrap_tool_call=repeats)),
     }.get(how, RunnableLambda(whole).with_retry(**retry))
     given = {"messages": [AIMessage("", tool_calls=[{"name": "book", "args": {}, "id": "1"}])]}
@@ -495,3 +498,27 @@ async def test_checkpoint_that_is_bound_to_the_graph_is_refused_as_time_travel(s
     earlier = (await graph.aget_state(shop.config)).parent_config
     with pytest.raises(GraphRunError, match="time travel"):
         await shop.run(graph.with_config(earlier), None)
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_restarted_node_may_change_a_rejected_request(shop, read_only):
+    calls = []
+
+    async def on_take(item):
+        calls.append(item)
+        if len(calls) < 3:
+            shop.effects.clear()
+            raise Rejected("no funds", reason="NO_FUNDS")
+
+    async def pays(state):
+        try:
+            await current_saga().call("pay", take, Item(state["notes"][-1]), read_only=read_only)
+        except StepRejected:
+            interrupt(f"replace {state['notes'][-1]}")
+        interrupt("ship?")
+
+    shop.on_take = on_take
+    await shop.run(graph := shop.chain(pays), {"notes": ["visa"]}, required_steps=["pay"])
+    for card in ("amex", "cash"):
+        await shop.run(graph, Command(resume=True, update={"notes": [card]}))
+    assert ((await shop.run(graph, YES)).status, len(calls), shop.names("s")) == ("committed", 3, ["cash"])

@@ -14,7 +14,7 @@ from langgraph.types import Command, RetryPolicy, interrupt
 from amends import CoordinatorUnavailableError
 from amends.langgraph import GraphRunError
 from amends.langgraph._saga import GraphSaga
-from tests.integration.langgraph_adapter.nodes import State, asks, buys, fails
+from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys, fails
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
 
@@ -314,3 +314,27 @@ async def test_new_command_does_not_pass_a_breakpoint_that_no_call_has_returned(
         await shop.run(graph, command)
     assert ((await shop.run(graph, None)).status, shop.log) == ("paused", [])
     assert ((await shop.run(graph, command)).status, shop.log) == ("committed", ["tea"])
+
+
+@pytest.mark.parametrize("item", ["tea", "cup"])
+@pytest.mark.parametrize("stop", ["crash", "n0", "n1"])
+async def test_subgraph_that_stopped_before_its_step_does_not_act_on_old_input(shop, stop, item):
+    items, began = iter(["tea", item]), asyncio.Event()
+
+    async def hangs_once(state):
+        if stop == "crash" and not began.is_set():
+            began.set()
+            await asyncio.Event().wait()
+
+    async def orders(state):
+        await buy(state["notes"][0])
+
+    async def calls(state):
+        await subgraph.ainvoke({"notes": [next(items)]})
+
+    subgraph = shop.chain(hangs_once, orders, subgraph=True, interrupt_before=[stop] * (stop != "crash"))
+    start = shop.start(graph := shop.chain(calls))
+    await (crash(start, began) if stop == "crash" else start)
+    run = await shop.run(graph, None)
+    expected = ("committed", False, ["tea"]) if item == "tea" else ("compensated", True, [])
+    assert (run.status, "passed other input" in str(run.error), shop.names("s")) == expected
