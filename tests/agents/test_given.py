@@ -1,10 +1,13 @@
 """A saga keeps the state that the code above its sequence gave it, and that code gets each of its sagas once."""
 
+import asyncio
+import io
 from itertools import count
 
 import pytest
-from google.adk.agents import BaseAgent, LlmAgent, ParallelAgent, SequentialAgent
+from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.events import Event, EventActions
+from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.workflow import JoinNode, Workflow, node
 from google.genai import types
 
@@ -227,6 +230,173 @@ async def test_session_does_not_store_an_assigned_or_temporary_value(chat):
     sequence = chat.sequence(step("ship", lambda state: len(state["temp:item"])))
     await finish(chat, looping(sequence, [], "temp:item", items=["hush"]))
     assert (effects, "hush" in stored_session(chat._store).model_dump_json()) == (["ship 4"], False)
+
+
+def custom(code, *children):
+    """Return an app whose custom agent runs the agents, and stores the state changes, that `code` yields."""
+
+    class Custom(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            for each in code(ctx.session.state):
+                if isinstance(each, dict):
+                    yield Event(author=self.name, invocation_id=ctx.invocation_id, state=each)
+                    continue
+                is_paused = False
+                async for event in each.run_async(ctx):
+                    yield event
+                    is_paused |= ctx.should_pause_invocation(event)
+                if is_paused:
+                    return
+
+    return SequentialAgent(name="shop", sub_agents=[Custom(name="buyer", sub_agents=list(children))])
+
+
+def at(test, number=1):
+    """Return a condition that holds at the n-th event that passes a test."""
+    matches = count(1)
+    return lambda event: bool(test(event)) and next(matches) == number
+
+
+def group_ends(event):
+    return event.author == "group" and event.actions.end_of_agent
+
+
+@pytest.mark.parametrize("has_time", [False, True])
+@pytest.mark.parametrize("layout", ["first", "last", "loop"])
+@rehearsed
+async def test_pause_after_a_group_does_not_repeat_its_sagas(chat, layout, has_time):
+    sequence, asker, clock = chat.sequence(step("ship", lambda state: "x")), agent("asker", ("sign", {})), count()
+    if layout == "loop":
+        group = LoopAgent(name="group", sub_agents=[sequence], max_iterations=2)
+    else:
+        group = SequentialAgent(name="group", sub_agents=[sequence, agent("other")][:: 1 if layout == "first" else -1])
+    root = custom(lambda state: [*[{"now": next(clock)}] * has_time, group, asker], group, asker)
+    assert await finish(chat, root) == (UNPROVEN if has_time or layout == "loop" else COMMITTED)
+    assert effects == ["ship x"] * (1 + (layout == "loop")) + ["sign"]
+
+
+@pytest.mark.parametrize("items", ["xy", "xx"])
+@pytest.mark.parametrize(("test", "number"), [(group_ends, 1), (lambda event: event.author == "ship", 4)])
+@rehearsed
+async def test_custom_loop_over_a_loop_agent_runs_each_iteration_once(chat, items, test, number):
+    group = LoopAgent(name="group", sub_agents=[chat.sequence(step("ship"))], max_iterations=2)
+    status, _ = await finish(chat, looping(group, [], "item", items=items), kill=at(test, number))
+    assert (status in ("committed", "unproven"), effects) == (True, [f"ship {each}" for each in items for _ in "12"])
+
+
+@pytest.mark.parametrize("items", ["xy", "xx"])
+@rehearsed
+async def test_group_that_resumes_after_the_sequence_needs_a_new_input(chat, items):
+    group = SequentialAgent(name="group", sub_agents=[chat.sequence(step("ship")), agent("other")])
+    outcome = await finish(chat, looping(group, [], "item", items=items), kill=at(lambda each: each.author == "other"))
+    assert (outcome, effects) == ((COMMITTED, ["ship x", "ship y"]) if items == "xy" else (UNPROVEN, ["ship x"]))
+
+
+@pytest.mark.parametrize(("items", "done"), [("xyz", 1), ("xyz", 2), ("xx", 1), ("xyx", 2)])
+@rehearsed
+async def test_queue_in_the_state_continues_after_a_crash_between_sagas(chat, items, done):
+    sequence = chat.sequence(charge(), step("ship"))
+
+    def code(state):
+        while queue := state["queue"]:
+            yield from ({"item": queue[0]}, sequence, {"queue": queue[1:]})
+
+    await chat.seed({"queue": [*items]})
+    await chat.start(custom(code, sequence), True)
+    for number in range(len(items)):
+        outcome = await chat.answer(number, kill=lambda each: each.actions.state_delta == {"queue": [*items[done:]]})
+        outcome = await chat.resume() if chat.process.dead else outcome
+    assert (outcome, effects) == (COMMITTED, [effect for each in items for effect in ("charge", f"ship {each}")])
+
+
+@pytest.mark.parametrize("key", ["last", "next"])
+@rehearsed
+async def test_loop_from_the_top_can_keep_a_list_of_pending_items(chat, key):
+    sequence = order(chat)
+
+    def code(state):
+        for item in "xyz":
+            yield from ({"item": item}, sequence)
+            if item in state["pending"]:
+                rest = state["pending"][1:]
+                yield {"pending": rest, key: item if key == "last" else next(iter(rest), None)}
+
+    await chat.seed({"pending": [*"xyz"]})
+    outcome = await finish(chat, custom(code, sequence))
+    assert (outcome, effects) == (UNPROVEN, [*BOTH, "reserve z", "charge", "ship z"])
+
+
+@rehearsed
+async def test_open_saga_does_not_commit_for_the_next_item_of_a_queue(chat):
+    sequence = order(chat)
+    await chat.seed({"queue": [*"xy"]})
+    root = custom(lambda state: [{"item": state["queue"][0], "queue": state["queue"][1:]}, sequence], sequence)
+    status, reason = await finish(chat, root)
+    assert (status, effects, "its next item" in reason) == ("compensated", ["reserve x", "undo reserve x"], True)
+
+
+@pytest.mark.parametrize(("resume", "items"), [(True, "xyz"), ("rerun", "xyz"), (True, "xyx")])
+@rehearsed
+async def test_item_skipped_for_the_first_of_two_ended_sagas_is_unproven(chat, resume, items):
+    root = looping(chat.sequence(step("ship"), resume=resume), [], "item", midway=True, items=items)
+    assert await finish(chat, root, kill=lambda event: event.actions.state_delta.get("position") == 2) == UNPROVEN
+
+
+@rehearsed
+async def test_loop_returns_to_a_saga_of_an_earlier_release(chat):
+    await chat.seed({"customer": "c"})
+    await chat.start(looping(order(chat), [], "item"), True)
+    for event in stored_session(chat._store).events:
+        (event.custom_metadata or {}).pop(GIVEN, None)
+    await chat.answer(0)
+    assert (await chat.answer(1), effects) == (COMMITTED, BOTH)
+
+
+@pytest.mark.parametrize("make", [io.StringIO, iter, lambda text: (each for each in text)])
+@rehearsed
+async def test_file_or_iterator_in_the_state_is_not_consumed(chat, make):
+    def give(callback_context):
+        callback_context.state["temp:upload"] = {"lines": make("x")}
+
+    stage = step("ship", lambda state: "".join(state["temp:upload"]["lines"]))
+    assert (await chat.start(chat.sequence(stage, before_agent_callback=give)), effects) == (COMMITTED, ["ship x"])
+
+
+@pytest.mark.parametrize("has_input", [False, True])
+@rehearsed
+async def test_concurrent_runs_of_one_node_do_not_take_each_others_item(chat, has_input):
+    sequence = chat.sequence(step("ship"))
+
+    @node(rerun_on_resume=True)
+    async def drive(ctx):
+        async def buy(item):
+            ctx.state["item"] = "shared" if has_input else item
+            await ctx.run_node(sequence, item if has_input else None)
+
+        await asyncio.gather(buy("x"), buy("y"))
+
+    status, reason = await finish(chat, Workflow(name="shop", edges=[("START", drive)]))
+    assert (status, effects) == (("committed", ["ship shared"] * 2) if has_input else ("compensated", []))
+    assert has_input or "twice at the same time" in reason
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+@pytest.mark.parametrize("how", ["in place", "copy", "content only"])
+@rehearsed
+async def test_plugin_can_replace_the_metadata_of_events(chat, how, is_node):
+    class Tagging(BasePlugin):
+        async def on_event_callback(self, *, invocation_context, event):
+            if how == "content only":
+                return Event(author=event.author, content=event.content)
+            tagged = event.model_copy() if how == "copy" else event
+            tagged.custom_metadata = {"trace": 1}
+            return tagged if how == "copy" else None
+
+    chat.plugins = [Tagging("tagging")]
+    root = chat.sequence(LoopAgent(name="twice", sub_agents=[charge()], max_iterations=2))
+    outcome = await finish(chat, Workflow(name="shop", edges=[("START", root)]) if is_node else root)
+    assert (outcome, effects) == (COMMITTED, ["charge"] * 2)
+    assert how == "content only" or all(each.custom_metadata["trace"] for each in chat.events)
 
 
 def calling(sequence, calls, **options):

@@ -7,7 +7,9 @@ because they may be sensitive.
 
 from __future__ import annotations
 
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 from amends.adk._history import GIVEN, is_parallel, is_within
@@ -15,6 +17,8 @@ from amends.adk._inputs import value_digest
 from amends.adk._outputs import UnknownValueError
 
 if TYPE_CHECKING:
+    from collections.abc import Generator
+
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
@@ -22,6 +26,37 @@ if TYPE_CHECKING:
 
 NODE: ContextVar[Context | None] = ContextVar("amends_adk_node", default=None)
 """The last sequence that this task has started as a node. ADK gives `_run_async_impl` no access to its context."""
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    """A running sequence that is a node."""
+
+    node: Context
+    digest: str
+    """Covers its name, its `node_input` and what its parent has set."""
+    has_twin: bool = False
+    """Whether the same parent has run an equal call at the same time."""
+
+
+def _calls(node: Context) -> list[_Call]:
+    states = node.get_invocation_context().agent_states
+    return cast("list[_Call]", states.setdefault("amends:given", {}).setdefault("calls", []))
+
+
+@contextmanager
+def running_node(node: Context, name: str, node_input: object) -> Generator[None]:
+    """Note a node's run. ADK starts it late, so the concurrent tasks of one parent all get the value of the last."""
+    NODE.set(node)
+    parent, calls = node.parent_ctx, _calls(node)
+    call = _Call(node, value_digest([name, node_input, parent.actions.state_delta if parent else {}]))
+    for each in (each for each in calls if each.node.parent_ctx is parent and each.digest == call.digest):
+        each.has_twin = call.has_twin = True
+    calls.append(call)
+    try:
+        yield
+    finally:
+        calls.remove(call)
 
 
 def node_of(ctx: InvocationContext) -> Context | None:
@@ -60,6 +95,7 @@ class Given:
     def __init__(self, ctx: InvocationContext) -> None:
         self._ctx, self._found = ctx, dict(ctx.session.state)
         self._pending = _pending_above(node) if (node := node_of(ctx)) else {}
+        self._call = next((each for each in _calls(node) if each.node is node), None) if node else None
         self._values = {**self._found, **self._of_own_branch(), **self._pending}
         self.digests = {key: value_digest(value) for key, value in self._values.items()}
         changes = {key: each for each in ctx.session.events for key in each.actions.state_delta}
@@ -130,6 +166,44 @@ class Given:
             "the saga began with another value, which no event has stored: "
             "set the same value after a restart, or store it with an event's state_delta",
         )
+
+    def is_from_queue(self, start: Event, keys: set[str], *, is_open: bool) -> bool:
+        """Return whether these keys now hold a later item of a list that has become shorter since a saga began."""
+        began, now = self._recorded(start)["digests"], self.digests
+        for name in (
+            each for each in began if isinstance(self._values.get(each), list) and self.has_changed(start, each)
+        ):
+            queue, rest = (
+                list(map(value_digest, each)) for each in (self._list_at_start(start, name, keys), self._values[name])
+            )
+            items = [key for key in keys if began.get(key) in queue]
+            if is_open and not items:  # The saga's item may have left the list before it began.
+                items = [key for key in keys if key in began and now[key] in queue]
+            is_later = (now[key] in rest or (now[key] in queue and now[key] != began[key]) for key in items)
+            if items and len(queue) > len(rest) and all(is_later):
+                return True
+        return False
+
+    def _list_at_start(self, start: Event, name: str, keys: set[str]) -> list[object]:
+        """Return an earlier list. No event has the initial state, but the list may have lost only that saga's item."""
+        began, rest = self._recorded(start)["digests"], self._values[name]
+        for key in [name, *sorted(keys & began.keys())]:
+            with suppress(UnknownValueError):
+                value = self.at_start(start, key)
+                for queue in [value] if key == name else ([value, *rest], [*rest, value]):
+                    if isinstance(queue, list) and value_digest(found := cast("list[object]", queue)) == began[name]:
+                        return found
+        return []
+
+    def check_own(self, key: str) -> None:
+        """Raise `UnknownValueError` if the parent may have set a key for another saga that runs at the same time."""
+        parent = self._call.node.parent_ctx if self._call and self._call.has_twin else None
+        if parent and key in parent.actions.state_delta:
+            raise UnknownValueError(
+                key,
+                "the node or tool that set it runs the sequence twice at the same time with equal input: "
+                "set it in a node of its own for each run, such as a parallel_worker",
+            )
 
     def is_outside(self, key: str, value: object) -> bool:
         """Return whether the session has a value only because code outside the sequence has assigned it."""

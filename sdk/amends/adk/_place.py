@@ -6,10 +6,11 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from itertools import dropwhile, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from amends._client.effect import CLEANUP_TIMEOUT_S
 from amends.adk._given import Given, node_of
+from amends.adk._groups import Groups
 from amends.adk._history import (
     GIVEN,
     STATE_KEYS,
@@ -24,8 +25,9 @@ from amends.adk._history import (
     text_of,
 )
 from amends.adk._inputs import value_digest
+from amends.adk._reruns import ADVICE
 from amends.adk._restarts import is_custom
-from amends.adk._resume import is_loop, stored_events
+from amends.adk._resume import stored_events
 from amends.adk._run import call_event
 from amends.adk._state import output_keys
 from amends.adk._steps import digest, slug
@@ -67,6 +69,17 @@ def on_call_branch(ctx: InvocationContext, name: str) -> InvocationContext:
     return ctx.model_copy(update={"branch": ".".join(filter(None, [tool.branch, segment]))})
 
 
+def _given(record: Record) -> dict[str, Any]:
+    return cast("dict[str, Any]", (record.start.custom_metadata or {}).get(GIVEN, {}))
+
+
+def _digests_in(events: list[Event]) -> dict[str, str]:
+    """Return the digests of the state changes and of the last text."""
+    changes = {key: value for each in events for key, value in each.actions.state_delta.items()}
+    changes |= [(_TEXT, text) for text in map(text_of, events) if text]
+    return {key: value_digest(value) for key, value in changes.items()}
+
+
 class Place:
     """A sequence in one invocation.
 
@@ -79,10 +92,11 @@ class Place:
         records: The sagas that the sequence has begun at this place.
         known: The ids of events that this run has read or written.
         doubt: Why this run may have taken one of a custom agent's sagas for another.
+        refusal: Why the open saga cannot be the one that a custom agent means.
     """
 
     def __init__(self, sequence: BaseAgent, ctx: InvocationContext, given: Given | None = None) -> None:
-        self._sequence, self._ctx, self._given, self.doubt = sequence, ctx, given, ""
+        self._sequence, self._ctx, self._given, self.doubt, self.refusal = sequence, ctx, given, "", ""
         nodes = [each.partition("@")[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
         self._node = next((each for each in (sequence, *ancestors(sequence)) if [each.name] == nodes[-1:]), None)
         self.is_node = self._node is sequence
@@ -106,7 +120,7 @@ class Place:
     def reloaded(self, ctx: InvocationContext) -> Place:
         """Return the same entry into the sequence, after the session was read again."""
         place = Place(self._sequence, ctx, self.given)
-        place.doubt = self.doubt
+        place.doubt, place.refusal = self.doubt, self.refusal
         return place
 
     def cannot_pause(self, live: bool) -> str:
@@ -159,47 +173,77 @@ class Place:
         `recent` are the sagas since any parent's last state. The custom agent starts the parents below it once for each
         of its items, so their states do not show which item this is.
         """
-        parents = list(ancestors(self._sequence))
-        inner = list(takewhile(lambda each: not is_custom(each), parents)) if any(map(is_custom, parents)) else []
-        found, since = self._since_state_of(parents[len(inner) :])
-        entries = self._entries(since)
+        groups = Groups(
+            self._sequence, [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
+        )
+        found, since = self._since_state_of(list(ancestors(self._sequence))[len(groups.agents) :])
+        entries, turns = self._entries(since), groups.loop_turns()
         first: int = entries.get("count", 0)
+        if first and found[first:] and entries.get("turns") != turns:  # A resumed loop had fewer iterations left.
+            first += groups.count_in_turn(found[first - 1], found[first:])
         chosen = len(found) if found and found[-1].ended else max(len(found) - 1, 0)
-        if left := found[first:]:
-            number, is_guess = self._choose(left, None if first else recent, any(map(is_loop, inner)))
-            chosen = first + number
+        taken = self._count_dequeued(found[first:])
+        if left := found[first + taken :]:
+            number, is_guess = self._choose(left, None if first else [each for each in recent if each in left], groups)
+            chosen = first + taken + number
             entries["is_guess"] = entries.get("is_guess", is_guess)
-        entries["count"] = chosen + 1
-        if entries.get("is_guess") and getattr(self._sequence, "resume", None) != "rerun":
+        entries.update(count=chosen + 1, turns=turns)
+        if entries.get("is_guess"):
             self.doubt = (
                 f"the agent above {self._sequence.name} started again, and its input does not show which saga it means"
             )
         return found[chosen] if chosen < len(found) else None
 
-    def _choose(self, left: list[Record], recent: list[Record] | None, is_looped: bool) -> tuple[int, bool]:
+    def _count_dequeued(self, left: list[Record]) -> int:
+        """Return how many sagas are behind a parent that takes its items from a list in the state."""
+        keys = self._given_again(left[-1]) - {_TEXT} if left else set[str]()
+        for number, record in reversed(list(enumerate(left, 1))):
+            if self.given.is_from_queue(record.start, keys, is_open=not record.ended):
+                if not record.ended:
+                    self.refusal = f"the agent above {self._sequence.name} started again with its next item: {ADVICE}"
+                return number if record.ended else number - 1
+        return 0
+
+    def _choose(self, left: list[Record], recent: list[Record] | None, groups: Groups) -> tuple[int, bool]:
         """Return which of the sagas that this run has not passed fits the input, and whether that is a guess.
 
-        `recent` is None after this run's first entry. A number past the end of `left` stands for a new saga.
+        `recent` is None after this run's first entry. A number past the end of `left` stands for a new saga. A new saga
+        needs evidence of a new item, because an input also changes if it has a time or a generated id.
         """
-        now, fresh = {**self.given.digests, **self._text()}, self._given_again(left[-1])
-        began: list[dict[str, str]] = [
-            (each.start.custom_metadata or {}).get(GIVEN, {}).get("digests", {}) for each in left
-        ]
-        scores = [sum(each.get(key) == now[key] for key in fresh) for each in began]
-        best = scores.index(max(scores))
-        differs = left[best].ended and any(began[best].get(key, now[key]) != now[key] for key in fresh)
-        if is_looped and recent is not None and scores[best] == scores[-1]:  # The loop continues from its own state.
+        now, fresh, last = {**self.given.digests, **self._text()}, self._given_again(left[-1]), left[-1]
+        began: list[dict[str, str]] = [_given(each).get("digests", {}) for each in left]
+        # An earlier release recorded no input, so its sagas fit any.
+        scores = [sum(not each or each.get(key) == now[key] for key in fresh) for each in began]
+        best, is_declared = scores.index(max(scores)), getattr(self._sequence, "resume", None) == "rerun"
+        changed = {key for key in fresh if began[best].get(key, now[key]) != now[key]}
+        new = {key for key in changed if all(each.get(key) != now[key] for each in began)}
+        is_latest = scores[best] == scores[-1] and (scores[-1] > scores[0] or groups.is_looping(left[0]))
+        if recent is not None and is_latest and groups.is_looping(last):  # The loop continues from its own state.
             return left.index(recent[0]) if recent else len(left), False
+        may_have_skipped = recent is not None and groups.may_have_skipped(last)
+        if may_have_skipped and (restart := groups.restart_in_turn(last, self._callers())):
+            again = _digests_in(restart)  # A key whose value changes on each run shows no new item.
+            if stable := {key for key in new if key not in again or any(again[key] == each.get(key) for each in began)}:
+                return len(left), stable.isdisjoint(again)
+        differs = left[best].ended and bool(changed)
+        is_ahead = recent is not None and left[best].ended and not is_declared and self._has_advanced(began[best])
         if scores[best] > min(scores):
-            return best, best > 0 and differs
-        if recent == [] and left[-1].ended and (differs or not fresh):  # A parent has begun a new turn.
-            return len(left), not differs
+            return best, is_ahead or (best > 0 and differs)
         kept = now.keys() - fresh - self._own_keys()
         has_moved = any(began[0].get(key) != now[key] == began[-1].get(key) for key in kept)
-        if has_moved and not left[-1].ended and getattr(self._sequence, "resume", None) != "rerun":
+        if has_moved and not last.ended and not is_declared:
             return len(left) - 1, True  # The state may hold the position of a loop that continues midway.
         may_have_moved = bool(left[0].ended and began[0] and fresh and not scores[0])
-        return 0, len(left) > 1 or differs or may_have_moved
+        is_unclear = len(left) > 1 or may_have_moved or bool(changed - set(_given(left[0]).get("unstored", ())))
+        return 0, differs or is_ahead or may_have_skipped or (is_unclear and not is_declared)
+
+    def _has_advanced(self, began: dict[str, str]) -> bool:
+        """Return whether the callers have changed a number or a list, which may be a position, since a saga began."""
+        callers, state = self._callers(), self._ctx.session.state
+        events = (each for each in self._active if each.invocation_id == self._ctx.invocation_id)
+        keys = {key for each in events if each.author in callers for key in each.actions.state_delta}
+        positions = (key for key in keys if type(state.get(key)) in (int, list))
+        return bool(began) and any(began.get(key) != self.given.digests.get(key) for key in positions)
 
     def _given_again(self, last: Record) -> set[str]:
         """Return the keys that the callers may have set since the last saga began. Older values always fit that one."""

@@ -29,7 +29,7 @@ from amends._definition.methods import Call, check_call
 from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
 from amends.adk._append import serialize_appends
 from amends.adk._arguments import InvalidInputError, problems_in
-from amends.adk._given import NODE, Given
+from amends.adk._given import Given, running_node
 from amends.adk._history import (
     CLOSED,
     CONTINUES,
@@ -44,6 +44,7 @@ from amends.adk._history import (
     descendants,
     tool_calls,
 )
+from amends.adk._metadata import keep_metadata
 from amends.adk._own_steps import (
     assume,
     hide_records,
@@ -166,18 +167,20 @@ class SagaSequence(BaseAgent):
     async def _run_impl(self, *, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
         """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
         await load_invocation(ctx.get_invocation_context())
-        NODE.set(ctx)
         outer = CURRENT.get()
         has_route = bool(outer and not outer.is_decided) or tool_above(ctx) is None
         earlier = Place(self, ctx.get_invocation_context()).records
         branch = earlier[-1].start.branch if earlier else ctx.branch
-        async with aclosing(super()._run_impl(ctx=ctx, node_input=node_input)) as events:
-            async for event in events:
-                if event.branch is None and branch != ctx.branch:  # ADK has resumed the node on a sub-agent's branch.
-                    event.branch = branch or ""
-                if not has_route:  # ADK would skip a later call's node, whose path can be the same.
-                    event.actions.route = None
-                yield event
+        with running_node(ctx, self.name, node_input):
+            async with aclosing(super()._run_impl(ctx=ctx, node_input=node_input)) as events:
+                async for event in events:
+                    if (
+                        event.branch is None and branch != ctx.branch
+                    ):  # ADK has resumed the node on a sub-agent's branch.
+                        event.branch = branch or ""
+                    if not has_route:  # ADK would skip a later call's node, whose path can be the same.
+                        event.actions.route = None
+                    yield event
         if has_route and ctx.route is None and not ctx.interrupt_ids:  # It was skipped, is nested, or had ended before.
             decision = earlier[-1].decision if earlier else None
             ctx.route = decision.actions.state_delta["saga_status"] if decision else "none"
@@ -223,6 +226,7 @@ class SagaSequence(BaseAgent):
 
     async def _run_saga(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
         serialize_appends(ctx.session_service)
+        keep_metadata(ctx.plugin_manager)
         await load_invocation(ctx)
         ctx = on_call_branch(ctx, self.name)
         place = Place(self, ctx, Given(ctx))
@@ -275,8 +279,8 @@ class SagaSequence(BaseAgent):
                 ctx.session.state.update({key: each for key, each in event.actions.state_delta.items() if key in keys})
         if place.doubt:
             log.warning("saga %s rests on an assumption: %s: %s", record.saga_id, place.doubt, ADVICE)
-        is_last = record is place.records[-1]  # Otherwise a later saga reports the doubt.
-        return new_event(ctx, EventActions(state_delta={"saga_unproven": True})) if place.doubt and is_last else None
+        is_due = place.doubt and place.records[-1].ended  # Otherwise the open saga reports the doubt.
+        return new_event(ctx, EventActions(state_delta={"saga_unproven": True})) if is_due else None
 
     async def _drive(
         self,
@@ -386,7 +390,7 @@ class SagaSequence(BaseAgent):
         run.known = place.known
         run.steps.record_with(partial(record_result, run))
         run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
-        if place.doubt and (reason := await _check_guess(run, place.doubt)):
+        if reason := place.refusal or (place.doubt and await _check_guess(run, place.doubt)):
             await run.fail(reason)
             return
         async with aclosing(self._run_phase(run, place)) as events:

@@ -237,6 +237,7 @@ class FreshState(Mapping[str, Any]):
     def _as_given(self, key: str, last: Event | None) -> Any:
         """Return the value with which the saga began, unless the sequence's own code has assigned another."""
         given, run, value = self._given, self._run, self._state.get(key)
+        given.check_own(key)
         is_stored = last is not None and not _is_changed(value, last, key)
         may_assign = not run.ctx.branch or DELEGATE.get() or any(map(is_custom, run.started.values()))
         if may_assign and not (given.is_unchanged(key) or is_stored or given.is_outside(key, value)):

@@ -11,7 +11,7 @@ import base64
 import dataclasses
 import json
 import math
-from collections.abc import Callable, Container, Mapping, MutableSequence, Set
+from collections.abc import Callable, Container, Iterator, Mapping, MutableSequence, Set
 from contextlib import suppress
 from copy import copy
 from enum import Enum
@@ -249,6 +249,8 @@ def _dump_scalar(value: Any, hint: Any, sensitive: bool) -> Any:
         return {INT: str(value)} if any(each in (Any, object, str) for each in _leaves(hint)) else str(value)
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
+    if sensitive and isinstance(value, Iterator):  # Pydantic would consume a file or a generator in the state.
+        return "iterator"
     return to_jsonable_python(value, fallback=lambda other: type(other).__name__)
 
 
