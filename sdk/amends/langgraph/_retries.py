@@ -34,19 +34,24 @@ class Runs:
     def add(self, run_id: UUID, parent: UUID | None) -> None:
         self._parents[run_id] = parent
 
-    def start(self, run_id: UUID, job: Hashable, details: Mapping[str, Any], runnable: object = None) -> None:
+    def start(
+        self, run_id: UUID, job: Hashable, details: Mapping[str, Any], current: UUID | None, runnable: object = None
+    ) -> None:
         """Let a run replace its failed siblings that had the same job.
 
         Args:
             run_id: A run that was added.
             job: A runnable with its input, or the id of a tool call.
             details: The arguments of the start event.
+            current: The run whose code has started it. In a batch, that is not its parent.
             runnable: The object that runs, if it is known.
         """
         parent = self._parents.get(run_id)
         if isinstance(runnable, RunnableWithFallbacks) or details.get("name") == RunnableWithFallbacks.__name__:
             self._fallbacks.add(run_id)
-        replaces_all = parent in self._fallbacks or any(tag.startswith(RETRY_TAG) for tag in details.get("tags") or ())
+        is_retry = any(tag.startswith(RETRY_TAG) for tag in details.get("tags") or ())
+        # A batch continues with an input that has failed only to retry it or to fall back.
+        replaces_all = is_retry or parent in self._fallbacks or current not in (parent, None)
         siblings = self._children.setdefault(parent, {})
         failed = ((each, its) for each, its in siblings.copy().items() if each in self.failed)
         self._replaced.update([each for each, its in failed if replaces_all or its == job])

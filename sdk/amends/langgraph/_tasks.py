@@ -164,7 +164,7 @@ class Tasks(GraphCallbackHandler):
         self._enter(run_id, parent, attempt, self._tool_calls.get(parent))
         if attempt is not None and attempt.run_id != run_id:
             runnable = call.get("self")
-            self._tree.start(run_id, (id(runnable), details.get("name"), digest), details, runnable)
+            self._tree.start(run_id, (id(runnable), details.get("name"), digest), details, _run_id(), runnable)
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = self._parent(details)
@@ -173,7 +173,7 @@ class Tasks(GraphCallbackHandler):
         digest = self._digest([serialized.get("name"), details.get("inputs") or input_str])
         call_id = details.get("tool_call_id")
         self._enter(run_id, parent, attempt, ToolCall(call_id, digest) if call_id else self._tool_calls.get(parent))
-        self._tree.start(run_id, call_id or digest, details)
+        self._tree.start(run_id, call_id or digest, details, _run_id())
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) is not None:

@@ -378,7 +378,7 @@ async def test_update_state_does_not_lose_a_finished_branch(shop, nested, second
 
 @pytest.mark.parametrize("second", ["tea", "cup"])
 @pytest.mark.parametrize(
-    "how", ["runnable", "subgraph", "resumed", "task", "fallback", "loop", "task_loop", "tool", "tool_message"]
+    "how", ["runnable", "subgraph", "resumed", "task", "fallback", "batch", "loop", "task_loop", "tool", "tool_message"]
 )
 async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, second):
     choices, errors = iter(["tea", second]), [ToolException()]
@@ -400,6 +400,11 @@ async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, sec
             await call(state)
         await call(state)
 
+    either = RunnableLambda(whole).with_fallbacks([RunnableLambda(chooses)]).with_config(run_name="either")
+
+    async def batches(state):
+        await either.abatch([state])
+
     async def repeats(request, execute):
         with suppress(ToolException):
             await execute(request)
@@ -416,7 +421,8 @@ async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, sec
     node = {
         "subgraph": subgraph.with_retry(**retry),
         "resumed": subgraph.with_fallbacks([RunnableLambda(whole)], exceptions_to_handle=(ToolException,)),
-        "fallback": RunnableLambda(whole).with_fallbacks([RunnableLambda(chooses)]).with_config(run_name="either"),
+        "fallback": either,
+        "batch": batches,
         **dict.fromkeys(["loop", "task_loop"], loops),
         **dict.fromkeys(["tool", "tool_message"], ToolNode([book], awrap_tool_call=repeats)),
     }.get(how, RunnableLambda(whole).with_retry(**retry))
