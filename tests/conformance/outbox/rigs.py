@@ -19,6 +19,7 @@ from amends.outbox.tables import OUTBOX
 from tests.support.combinations import combinations
 from tests.support.django_app import django_database
 from tests.support.engines import closed
+from tests.support.waiting import eventually_blocking
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable
@@ -83,6 +84,10 @@ class Rig:
         with self.sync_sessions() as session:
             rows = session.execute(select(OUTBOX.c.key, OUTBOX.c.payload).order_by(OUTBOX.c.id))
             return [(key, payload_text(payload)) for key, payload in rows]
+
+    async def until(self, condition: Callable[[], bool], **options: Any) -> None:
+        """Poll in a thread. A read on the event loop would block the async relay that holds the SQLite lock."""
+        await asyncio.to_thread(eventually_blocking, condition, **options)
 
     def seen(self, beginning: str, table: str = "") -> int:
         """Count the executed statements with this prefix that name the table."""

@@ -73,6 +73,6 @@ async def test_order_and_delivery_survive_random_faults(rig: Rig) -> None:
         await eventually(lambda: len(publisher.events) == total, what=f"all arrive (seed {seed})", bound_s=90)
         disturbing.cancel()
         await asyncio.wait([disturbing])
-        await eventually(lambda: rig.written() == [], what=f"all are deleted (seed {seed})")
+        await rig.until(lambda: rig.written() == [], what=f"all are deleted (seed {seed})")
     for key in KEYS:
         assert texts(publisher.events, key) == [f"{key}{number}" for number in range(EVENTS_PER_KEY)], f"seed {seed}"

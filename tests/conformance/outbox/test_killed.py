@@ -13,7 +13,6 @@ from amends.outbox import Relay
 from tests.conformance.outbox.process import OPTIONS, Journal
 from tests.conformance.outbox.rigs import Rig
 from tests.support.processes import spawn_async
-from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +37,7 @@ async def test_kill_before_delete_causes_redelivery(rig: Rig, tmp_path: Path) ->
     await killed(rig.url, journal, 5)
     before = journal.read_text().splitlines()
     async with Relay(rig.sessions, Journal(journal, 0), OPTIONS):
-        await eventually(lambda: rig.written() == [], what="the next relay delivers the rest")
+        await rig.until(lambda: rig.written() == [], what="the next relay delivers the rest")
     after = [line.split() for line in journal.read_text().splitlines()]
     assert before[-1].split() in after[5:], "the last event before the death was not delivered again"
     first_times: dict[str, tuple[str, str]] = {}

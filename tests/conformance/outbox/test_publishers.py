@@ -18,7 +18,6 @@ from amends.outbox.nats import NatsPublisher
 from tests.conformance.outbox.brokers import Broker, MemoryBroker, NatsBroker
 from tests.conformance.outbox.rigs import QUICK, Rig, payload_text
 from tests.support.nats import NOT_TESTED, NatsServer, find_server
-from tests.support.waiting import eventually
 
 
 def event(number: int, *, topic: str = "orders.placed") -> Event:
@@ -153,12 +152,12 @@ async def test_delivery_survives_a_nats_crash(nats_broker: NatsBroker, tmp_path:
         for key in ("a", "b", "c"):
             await rig.publish(key, f"{key}{turn}", topic=f"orders.{key}")
     async with Relay(rig.sessions, nats_broker.publisher, replace(QUICK, batch_size=10)):
-        await eventually(lambda: 0 < len(rig.written()) < 60, what="some are delivered")
+        await rig.until(lambda: 0 < len(rig.written()) < 60, what="some are delivered")
         await nats_broker.stop()
         for key in ("a", "b", "c"):
             await rig.publish(key, f"{key}20", topic=f"orders.{key}")
         await nats_broker.restart()
-        await eventually(lambda: rig.written() == [], what="all are delivered", bound_s=20)
+        await rig.until(lambda: rig.written() == [], what="all are delivered", bound_s=20)
     arrived = [(topic, payload_text(payload)) for topic, payload in await nats_broker.arrived()]
     for key in ("a", "b", "c"):
         assert [said for topic, said in arrived if topic == f"orders.{key}"] == [f"{key}{turn}" for turn in range(21)]

@@ -34,7 +34,7 @@ async def test_events_are_delivered_in_order_and_deleted(rig: Rig) -> None:
             await rig.publish(key, *(f"{key}{turn}.{number}" for number in range(10)))
     async with rig.relay(publisher, replace(QUICK, batch_size=7)):
         await publisher.received(90)
-        await eventually(lambda: rig.written() == [], what="what is delivered is deleted")
+        await rig.until(lambda: rig.written() == [], what="what is delivered is deleted")
     for key in ("a", "b", "c"):
         assert texts(publisher.events, key) == [f"{key}{turn}.{number}" for turn in range(3) for number in range(10)]
     assert len(publisher.deliveries) == 90
@@ -80,11 +80,11 @@ async def test_failing_key_blocks_no_other(rig: Rig) -> None:
     await rig.publish("b", "b1", "b2")
     async with rig.relay(publisher, QUICK):
         await publisher.received(2)
-        await eventually(lambda: rig.refusals() >= 2, what="it is tried again")
+        await rig.until(lambda: rig.refusals() >= 2, what="it is tried again")
         await rig.publish("b", "b3")
         await publisher.received(3)
         assert texts(publisher.events) == ["b1", "b2", "b3"]
-        await eventually(lambda: rig.written() == [("a", "a1"), ("a", "a2")], what="what is delivered is deleted")
+        await rig.until(lambda: rig.written() == [("a", "a1"), ("a", "a2")], what="what is delivered is deleted")
         del publisher.faults["a"]
         await publisher.received(5)
     assert texts(publisher.events, "a") == ["a1", "a2"]
@@ -95,7 +95,7 @@ async def test_failure_is_recorded_on_the_event(rig: Rig) -> None:
     publisher.faults["a"] = PublishError("no such topic")
     await rig.publish("a", "a1", "a2")
     async with rig.relay(publisher, QUICK):
-        await eventually(lambda: rig.refusals() >= 1, what="it is refused")
+        await rig.until(lambda: rig.refusals() >= 1, what="it is refused")
     with rig.sync_sessions() as session:
         first, second = session.execute(select(OUTBOX).order_by(OUTBOX.c.id)).all()
     assert (first.attempt_count >= 1, first.last_error) == (True, "PublishError: no such topic")
@@ -163,7 +163,7 @@ async def test_an_event_that_hangs_is_tried_again(rig: Rig) -> None:
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
     async with rig.relay(publisher, replace(QUICK, publish_timeout=timedelta(milliseconds=30))):
-        await eventually(lambda: rig.refusals() >= 1, what="it timed out")
+        await rig.until(lambda: rig.refusals() >= 1, what="it timed out")
         publisher.released.set()
         await publisher.received(2)
     assert texts(publisher.events) == ["a1", "a2"]
@@ -174,7 +174,7 @@ async def test_cancellation_inside_the_publisher_is_retried(rig: Rig) -> None:
     await rig.publish("a", "a1", "a2")
     async with rig.relay(publisher, QUICK):
         await publisher.received(2)
-        await eventually(lambda: rig.written() == [], what="what is delivered is deleted")
+        await rig.until(lambda: rig.written() == [], what="what is delivered is deleted")
     assert texts(publisher.deliveries) == ["a1", "a2"]
 
 
@@ -221,7 +221,7 @@ async def test_only_one_relay_delivers(rig: Rig) -> None:
             for key in ("a", "b"):
                 await rig.publish(key, f"{key}{turn}")
         await publisher.received(20)
-        await eventually(lambda: rig.written() == [], what="what is delivered is deleted")
+        await rig.until(lambda: rig.written() == [], what="what is delivered is deleted")
     assert len(publisher.deliveries) == 20
     for key in ("a", "b"):
         assert texts(publisher.events, key) == [f"{key}{turn}" for turn in range(10)]
@@ -275,7 +275,7 @@ async def test_relay_survives_database_errors(rig: Rig, caplog: pytest.LogCaptur
         publisher.released.set()
         await eventually(lambda: "Cannot read" in caplog.text, what="its turn ended")
         await rig.alter(text("ALTER TABLE elsewhere RENAME TO amends_outbox"))
-        await eventually(lambda: rig.written() == [], what="what is delivered is deleted")
+        await rig.until(lambda: rig.written() == [], what="what is delivered is deleted")
     assert texts(publisher.events) == ["a1", "a2"]
     assert texts(publisher.deliveries)[:1] == ["a1"]
     assert texts(publisher.deliveries).count("a1") == 1, "what was delivered is remembered"
@@ -306,7 +306,7 @@ async def test_keys_in_backoff_are_limited(rig: Rig) -> None:
         held_keys_limit=3,
     )
     async with rig.relay(publisher, options):
-        await eventually(lambda: rig.refusals() == 3, what="all three are refused")
+        await rig.until(lambda: rig.refusals() == 3, what="all three are refused")
         await rig.publish("d", "d1")
         renewed = rig.seen("UPDATE amends_outbox_relay")
         await eventually(lambda: rig.seen("UPDATE amends_outbox_relay") >= renewed + 2, what="its turn goes on")
@@ -319,7 +319,7 @@ async def test_error_text_with_nul_is_recorded(rig: Rig) -> None:
     publisher.faults["a"] = ValueError("NUL \0")
     await rig.publish("a", "first")
     async with rig.relay(publisher):
-        await eventually(lambda: rig.refusals() > 0, what="the failure is recorded")
+        await rig.until(lambda: rig.refusals() > 0, what="the failure is recorded")
 
 
 async def test_relay_ignores_date_style_and_time_zone(postgres_database: str) -> None:

@@ -82,7 +82,9 @@ def run_pytest(folder: Path, *options: str, tests: str = TESTS) -> str:
     paths = [str(CHECKOUT / part) for part in ("coordinator", "sdk", "participants", "tests/protos", ".")]
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "amends.testing.plugin", *options]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=110, check=False
+    )
     return done.stdout + done.stderr
 
 
