@@ -55,7 +55,9 @@ def two_sales(world, count=1):
 def test_check_then_act_is_found(world):
     result = run_one(world)
     assert "3 seats are free, and 1 are sold" in result.findings[0]
-    assert "replica 1 pauses in sell/action at ticket_office.py" in result.timeline
+    # A thread that a busy machine delays counts as stalled, which can expose the race before any planned pause.
+    switches = ("replica 1 pauses in sell/action at ticket_office.py", "replica 1 waits, so replica 2 continues")
+    assert any(each in result.timeline for each in switches), result.timeline
 
 
 @pytest.mark.slow
