@@ -212,10 +212,10 @@ async def test_saga_rolls_back_if_a_hidden_item_is_another_one(chat):
 
 
 @rehearsed
-async def test_new_input_in_place_of_an_ended_saga_is_unproven(chat):
+async def test_loop_that_has_advanced_past_an_ended_saga_gets_a_new_one(chat):
     root = looping(chat.sequence(step("ship")), [], "item", midway=True)
     outcome = await finish(chat, root, kill=lambda event: event.actions.state_delta.get("position") == 1)
-    assert (outcome, effects) == (UNPROVEN, ["ship x"])
+    assert (outcome, effects) == (UNPROVEN, ["ship x", "ship y"])
 
 
 @rehearsed
@@ -362,22 +362,78 @@ async def test_file_or_iterator_in_the_state_is_not_consumed(chat, make):
     assert (await chat.start(chat.sequence(stage, before_agent_callback=give)), effects) == (COMMITTED, ["ship x"])
 
 
-@pytest.mark.parametrize("has_input", [False, True])
-@rehearsed
-async def test_concurrent_runs_of_one_node_do_not_take_each_others_item(chat, has_input):
-    sequence = chat.sequence(step("ship"))
+def gathering(child, assign, *, has_input=True):
+    """Return an app whose node assigns a key and runs `child`, in a task for each of two items."""
 
     @node(rerun_on_resume=True)
     async def drive(ctx):
         async def buy(item):
-            ctx.state["item"] = "shared" if has_input else item
-            await ctx.run_node(sequence, item if has_input else None)
+            assign(ctx.state, item)
+            await ctx.run_node(child, item if has_input else None, use_sub_branch=True)
 
+        ctx.state.update({"item": "default", "customer": "c"})
         await asyncio.gather(buy("x"), buy("y"))
 
+    return Workflow(name="shop", edges=[("START", drive)])
+
+
+@pytest.mark.parametrize(
+    ("assign", "has_input", "has_group"),
+    [
+        (lambda state, item: state.__setitem__("item", item), True, False),
+        (lambda state, item: state.update({"item": item}), False, False),
+        (lambda state, item: state.__setitem__("item", item), True, True),
+    ],
+    ids=["with input", "update", "in a group"],
+)
+@rehearsed
+async def test_concurrent_runs_of_one_node_get_the_item_of_their_task(chat, assign, has_input, has_group, caplog):
+    sequence = chat.sequence(step("reserve"), step("ship", lambda state: f"{state['item']} to {state['customer']}"))
+    hooks.update({} if has_group else {"reserve y": chat.kill})  # After a crash, ADK takes a group node for finished.
+    child = SequentialAgent(name="group", sub_agents=[sequence], rerun_on_resume=True) if has_group else sequence
+    outcome = await finish(chat, gathering(child, assign, has_input=has_input))
+    assert (outcome, sorted(effects)) == (COMMITTED, ["reserve x", "reserve y", "ship x to c", "ship y to c"])
+    assert ("make the sequence itself the node" in caplog.text) == has_group
+
+
+@pytest.mark.parametrize("how", ["before any await", "in place"])
+@rehearsed
+async def test_concurrent_runs_roll_back_if_no_task_has_its_own_item(chat, how):
+    sequence = chat.sequence(step("ship", lambda state: state["cart"]["item"]))
+
+    @node(rerun_on_resume=True)
+    async def drive(ctx):
+        runs = []
+        for item in "xy":
+            ctx.state["cart"].update(item=item) if how == "in place" else ctx.state.update({"cart": {"item": item}})
+            runs.append(ctx.run_node(sequence, item))
+        await asyncio.gather(*runs)
+
+    await chat.seed({"cart": {}})
     status, reason = await finish(chat, Workflow(name="shop", edges=[("START", drive)]))
-    assert (status, effects) == (("committed", ["ship shared"] * 2) if has_input else ("compensated", []))
-    assert has_input or "twice at the same time" in reason
+    assert (status, effects, "run at the same time" in reason) == ("compensated", [], True)
+
+
+@rehearsed
+async def test_value_from_an_awaited_task_replaces_the_default_of_its_node(chat):
+    sequence = chat.sequence(step("ship"))
+
+    @node(rerun_on_resume=True)
+    async def drive(ctx):
+        ctx.state["item"] = "default"
+        await asyncio.to_thread(ctx.state.update, {"item": "x"})
+        await ctx.run_node(sequence)
+
+    assert (await finish(chat, Workflow(name="shop", edges=[("START", drive)])), effects) == (COMMITTED, ["ship x"])
+
+
+@pytest.mark.parametrize("key", ["item", "customer"])
+@rehearsed
+async def test_saga_rolls_back_if_its_instruction_has_the_item_of_a_concurrent_run(chat, key):
+    sequence = chat.sequence(agent("planner", instruction=f"Buy {{{key}}}."), step("ship"))
+    await finish(chat, gathering(sequence, lambda state, item: state.update({"item": item})))
+    assert sorted(effects) == ["ship x", "ship y"][key == "item" :]
+    assert any("ADK fills instructions" in each for each in chat.values("saga_reason")) == (key == "item")
 
 
 @pytest.mark.parametrize("is_node", [False, True])
@@ -430,6 +486,12 @@ async def test_parallel_tool_calls_get_a_saga_each(chat):
     root = calling(chat.sequence(step("reserve"), step("ship")), [[placing("x"), placing("y")]])
     assert await finish(chat, root) == COMMITTED
     assert sorted(effects) == ["reserve x", "reserve y", "ship x", "ship y"]
+
+
+@rehearsed
+async def test_parallel_tool_calls_continue_after_their_pauses(chat):
+    root = calling(order(chat), [[placing("x"), placing("y")]])
+    assert (await finish(chat, root), sorted(effects)) == (COMMITTED, sorted(BOTH))
 
 
 @pytest.mark.parametrize("reraise", [False, True])

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
+from amends.adk._assignments import Assignment, take_assignments
 from amends.adk._history import GIVEN, is_parallel, is_within
 from amends.adk._inputs import value_digest
 from amends.adk._outputs import UnknownValueError
+from amends.adk._reruns import ADVICE
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -34,9 +36,10 @@ class _Call:
 
     node: Context
     digest: str
-    """Covers its name, its `node_input` and what its parent has set."""
-    has_twin: bool = False
-    """Whether the same parent has run an equal call at the same time."""
+    """Covers its name and its `node_input`."""
+    given: Given | None = None
+    siblings: list[_Call] = field(default_factory=list["_Call"])
+    """The calls that the same parent has run at the same time."""
 
 
 def _calls(node: Context) -> list[_Call]:
@@ -46,12 +49,12 @@ def _calls(node: Context) -> list[_Call]:
 
 @contextmanager
 def running_node(node: Context, name: str, node_input: object) -> Generator[None]:
-    """Note a node's run. ADK starts it late, so the concurrent tasks of one parent all get the value of the last."""
+    """Note a node's run, and the runs beside it."""
     NODE.set(node)
-    parent, calls = node.parent_ctx, _calls(node)
-    call = _Call(node, value_digest([name, node_input, parent.actions.state_delta if parent else {}]))
-    for each in (each for each in calls if each.node.parent_ctx is parent and each.digest == call.digest):
-        each.has_twin = call.has_twin = True
+    call, calls = _Call(node, value_digest([name, node_input])), _calls(node)
+    for each in (each for each in calls if each.node.parent_ctx is node.parent_ctx):
+        each.siblings.append(call)
+        call.siblings.append(each)
     calls.append(call)
     try:
         yield
@@ -90,6 +93,8 @@ class Given:
 
     Attributes:
         digests: The digest of each value.
+        assignments: The assignments behind the values that a node, a tool or a callback has set.
+        replaced: The keys in which a restarted custom agent may have given an open saga another item.
     """
 
     def __init__(self, ctx: InvocationContext) -> None:
@@ -97,6 +102,12 @@ class Given:
         self._pending = _pending_above(node) if (node := node_of(ctx)) else {}
         self._call = next((each for each in _calls(node) if each.node is node), None) if node else None
         self._values = {**self._found, **self._of_own_branch(), **self._pending}
+        self.assignments: dict[str, Assignment] = take_assignments(self._values)
+        self._pending |= {key: each.value for key, each in self.assignments.items() if each is not each.newest[key]}
+        self._values |= self._pending
+        self.replaced = set[str]()
+        if self._call:
+            self._call.given = self._call.given or self
         self.digests = {key: value_digest(value) for key, value in self._values.items()}
         changes = {key: each for each in ctx.session.events for key in each.actions.state_delta}
         self._unstored = {
@@ -128,11 +139,24 @@ class Given:
         """Return the `GIVEN` metadata for a saga that begins now. Only a caller can give a `temp:` key to one saga."""
         keys = {key for key in self._values if has_caller or key in self._pending or not key.startswith("temp:")}
         digests = {key: self.digests[key] for key in sorted(keys)}
-        return {"digests": digests, "unstored": sorted(self._unstored & keys), "pending": sorted(self._pending)}
+        record = {"digests": digests, "unstored": sorted(self._unstored & keys), "pending": sorted(self._pending)}
+        lists = [key for key in digests if has_caller and isinstance(self._values[key], list)]
+        return {**record, "sizes": {key: len(self._values[key]) for key in lists}}
 
     def _recorded(self, start: Event) -> dict[str, Any]:
         """Return a saga's `GIVEN` metadata. An earlier release recorded none, so its sagas get this run's values."""
         return cast("dict[str, Any]", (start.custom_metadata or {}).get(GIVEN) or self.record(has_caller=False))
+
+    def value(self, key: str) -> object:
+        return self._values.get(key)
+
+    def is_stored(self, key: str) -> bool:
+        """Return whether this run was given the value of a key's last event."""
+        return key not in self._unstored
+
+    def size_at(self, start: Event, key: str) -> int:
+        """Return the length of a list when a saga began, or 0."""
+        return int(self._recorded(start).get("sizes", {}).get(key, 0))
 
     def is_pending(self, start: Event, key: str) -> bool:
         """Return whether a node or a tool had set a key for this saga."""
@@ -196,13 +220,35 @@ class Given:
         return []
 
     def check_own(self, key: str) -> None:
-        """Raise `UnknownValueError` if the parent may have set a key for another saga that runs at the same time."""
-        parent = self._call.node.parent_ctx if self._call and self._call.has_twin else None
-        if parent and key in parent.actions.state_delta:
+        """Raise `UnknownValueError` if the parent may have set a key for another saga."""
+        if key in self.replaced:
+            raise UnknownValueError(key, f"the agent above the sequence started again with another value: {ADVICE}")
+        call, own = self._call, self.assignments.get(key)
+        if not (call and call.node.parent_ctx and key in call.node.parent_ctx.actions.state_delta):
+            return
+        # The parent may have changed the value in place, or have set each item before it awaited any run.
+        is_unclear = own is None or own.replaces_unused
+        for each in call.siblings:
+            other = each.given
+            is_shared = other and other.assignments.get(key) is own and other.digests.get(key) == self.digests.get(key)
+            is_twin = other and each.digest == call.digest and other.assignments == self.assignments
+            if is_shared and (is_unclear or is_twin):
+                raise UnknownValueError(
+                    key,
+                    "two sagas that run at the same time share a value that may be meant for one of them: "
+                    "assign the key in the task that calls run_node",
+                )
+
+    def check_shown(self, key: str) -> None:
+        """Raise `UnknownValueError` unless the session has the value that a node or a tool has set for this saga."""
+        self.check_own(key)
+        value = self._ctx.session.state.get(key)
+        is_foreign = self.is_outside(key, value) or (key in self._found and self._found[key] is value)
+        if is_foreign and value_digest(value) != self.digests.get(key):
             raise UnknownValueError(
                 key,
-                "the node or tool that set it runs the sequence twice at the same time with equal input: "
-                "set it in a node of its own for each run, such as a parallel_worker",
+                "a concurrent run has replaced it in the session, from which ADK fills instructions: "
+                "give the model its item as node_input",
             )
 
     def is_outside(self, key: str, value: object) -> bool:

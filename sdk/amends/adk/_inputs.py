@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from google.adk.sessions import Session
 
 Digests = dict[str, str]
+TEXT = "amends:text"
+"""Stands for the last text of the agents above a sequence, beside the state keys."""
 _POSITION = re.compile(r"(?<!\d)0*\d(?!\d)")
 """A number below 10. Each run of a loop numbers its first turns with these, however long its list is."""
 
@@ -150,12 +152,12 @@ def _without_event(
 
 
 def value_digest(value: object) -> str:
-    return digest(_text(value))
+    return digest(value_text(value))
 
 
 def _input_digest(value: object) -> str:
     """Return a value's digest, a colon, and the digest of its pattern: what is left without positions, if anything."""
-    text = _text(value)
+    text = value_text(value)
     pattern = _POSITION.sub("", json.dumps(json.loads(text), ensure_ascii=False))  # Escapes contain digits.
     return f"{digest(text)}:{pattern and digest(pattern)[:8]}"
 
@@ -164,7 +166,7 @@ def _pattern(input_digest: str) -> str:
     return input_digest.partition(":")[2]
 
 
-def _text(value: object) -> str:
+def value_text(value: object) -> str:
     try:
         return canonical(value)
     except Exception:  # noqa: BLE001 - an in-memory session can hold any object

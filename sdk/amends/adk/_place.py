@@ -23,8 +23,10 @@ from amends.adk._history import (
     is_within,
     records,
     text_of,
+    tool_calls,
 )
-from amends.adk._inputs import value_digest
+from amends.adk._inputs import TEXT, value_digest
+from amends.adk._next_item import NextItem
 from amends.adk._reruns import ADVICE
 from amends.adk._restarts import is_custom
 from amends.adk._resume import stored_events
@@ -41,8 +43,6 @@ if TYPE_CHECKING:
     from google.adk.events import Event
 
     from amends._client.open_saga import OpenSaga
-
-_TEXT = "amends:text"
 
 
 def tool_above(node: Context | None) -> Context | None:
@@ -76,7 +76,7 @@ def _given(record: Record) -> dict[str, Any]:
 def _digests_in(events: list[Event]) -> dict[str, str]:
     """Return the digests of the state changes and of the last text."""
     changes = {key: value for each in events for key, value in each.actions.state_delta.items()}
-    changes |= [(_TEXT, text) for text in map(text_of, events) if text]
+    changes |= [(TEXT, text) for text in map(text_of, events) if text]
     return {key: value_digest(value) for key, value in changes.items()}
 
 
@@ -92,7 +92,7 @@ class Place:
         records: The sagas that the sequence has begun at this place.
         known: The ids of events that this run has read or written.
         doubt: Why this run may have taken one of a custom agent's sagas for another.
-        refusal: Why the open saga cannot be the one that a custom agent means.
+        refusal: Why the saga from `enter` cannot be taken for the one that a custom agent means.
     """
 
     def __init__(self, sequence: BaseAgent, ctx: InvocationContext, given: Given | None = None) -> None:
@@ -122,6 +122,13 @@ class Place:
         place = Place(self._sequence, ctx, self.given)
         place.doubt, place.refusal = self.doubt, self.refusal
         return place
+
+    @property
+    def is_lost_in_a_crash(self) -> bool:
+        """Whether it runs inside a workflow's agent node. After a crash, ADK takes such a node for finished."""
+        root = (self._ctx.node_path or "").partition("@")[0]
+        is_in_workflow = root not in ("", self._sequence.root_agent.name)
+        return self._ctx.is_resumable and is_in_workflow and not self.is_node
 
     def cannot_pause(self, live: bool) -> str:
         if live:
@@ -173,9 +180,7 @@ class Place:
         `recent` are the sagas since any parent's last state. The custom agent starts the parents below it once for each
         of its items, so their states do not show which item this is.
         """
-        groups = Groups(
-            self._sequence, [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
-        )
+        groups = Groups(self._sequence, self._invocation())
         found, since = self._since_state_of(list(ancestors(self._sequence))[len(groups.agents) :])
         entries, turns = self._entries(since), groups.loop_turns()
         first: int = entries.get("count", 0)
@@ -186,6 +191,13 @@ class Place:
         if left := found[first + taken :]:
             number, is_guess = self._choose(left, None if first else [each for each in recent if each in left], groups)
             chosen = first + taken + number
+            if number < len(left) and _given(left[number]):
+                item = NextItem(self._sequence, self.given, self._invocation(), self._callers(), found, left[number])
+                if item.is_due():
+                    chosen, is_guess = len(found), True
+                else:
+                    self.refusal, self.given.replaced = self.refusal or item.refusal(), item.replaced()
+                    is_guess |= item.is_unclear()
             entries["is_guess"] = entries.get("is_guess", is_guess)
         entries.update(count=chosen + 1, turns=turns)
         if entries.get("is_guess"):
@@ -194,9 +206,12 @@ class Place:
             )
         return found[chosen] if chosen < len(found) else None
 
+    def _invocation(self) -> list[Event]:
+        return [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
+
     def _count_dequeued(self, left: list[Record]) -> int:
         """Return how many sagas are behind a parent that takes its items from a list in the state."""
-        keys = self._given_again(left[-1]) - {_TEXT} if left else set[str]()
+        keys = self._given_again(left[-1]) - {TEXT} if left else set[str]()
         for number, record in reversed(list(enumerate(left, 1))):
             if self.given.is_from_queue(record.start, keys, is_open=not record.ended):
                 if not record.ended:
@@ -240,8 +255,7 @@ class Place:
     def _has_advanced(self, began: dict[str, str]) -> bool:
         """Return whether the callers have changed a number or a list, which may be a position, since a saga began."""
         callers, state = self._callers(), self._ctx.session.state
-        events = (each for each in self._active if each.invocation_id == self._ctx.invocation_id)
-        keys = {key for each in events if each.author in callers for key in each.actions.state_delta}
+        keys = {key for each in self._invocation() if each.author in callers for key in each.actions.state_delta}
         positions = (key for key in keys if type(state.get(key)) in (int, list))
         return bool(began) and any(began.get(key) != self.given.digests.get(key) for key in positions)
 
@@ -254,7 +268,7 @@ class Place:
             for key, value in event.actions.state_delta.items():
                 left_over[key] = not is_given and value_digest(value) == self.given.digests.get(key)
             if event.author in callers and text_of(event):
-                left_over[_TEXT] = not is_given
+                left_over[TEXT] = not is_given
         return {key for key in (*self.given.digests, *self._text()) if not left_over.get(key)} - self._own_keys()
 
     def _own_keys(self) -> set[str]:
@@ -267,8 +281,7 @@ class Place:
             return custom
         if self.is_node or self._sequence.parent_agent is not None:
             return set()
-        events = [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
-        before = takewhile(lambda each: each.author != self._sequence.name, events)
+        before = takewhile(lambda each: each.author != self._sequence.name, self._invocation())
         return ({each.author for each in before} - {USER}) or ({""} if len(self.records) > 1 else set())
 
     def _text(self) -> dict[str, str]:
@@ -276,7 +289,7 @@ class Place:
         callers, invocation = self._callers(), self._ctx.invocation_id
         events = (each for each in reversed(self._active) if each.invocation_id == invocation)
         text = next((text_of(each) for each in events if each.author in callers and text_of(each)), "")
-        return {_TEXT: value_digest(text)} if text else {}
+        return {TEXT: value_digest(text)} if text else {}
 
     def given_metadata(self) -> dict[str, Any]:
         """Return the `GIVEN` metadata of a saga that begins now."""
@@ -335,15 +348,28 @@ class Place:
 
     @asynccontextmanager
     async def handing_over(self, saga: OpenSaga) -> AsyncGenerator[None]:
-        """Leave the saga to a run that has superseded this one. ADK then stops this one, as a caller would."""
+        """Leave the saga to a later run, if ADK stops this one only because that run continues it.
+
+        Another run may have superseded this one. ADK also cancels a tool call when a parallel call pauses, and replays
+        both after the answer.
+        """
         try:
             yield
         except (GeneratorExit, asyncio.CancelledError):
+            if self.is_called and not self.cannot_pause(False) and self._is_paused():
+                saga.detach()
             with suppress(Exception):  # If the session cannot be read, the saga rolls back.
                 async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                     if await self.is_superseded():
                         saga.detach()
             raise
+
+    def _is_paused(self) -> bool:
+        return not self._ctx.is_aborted and any(
+            each.is_open
+            for each in tool_calls(self._ctx.session.events)
+            if each.event.invocation_id == self._ctx.invocation_id
+        )
 
     def is_cut(self, record: Record) -> bool:
         """Return whether a rewind has removed some of a run's events, and left its start."""

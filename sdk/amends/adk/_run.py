@@ -141,6 +141,8 @@ class Run:
 
     requested: set[str] = field(default_factory=set[str])
     """The steps that this run has requested."""
+    read: set[str] = field(default_factory=set[str])
+    """The state keys that this run's stages, `pivot` and `then` have asked for."""
     raised: set[tuple[str, str | None]] = field(default_factory=set[tuple[str, str | None]])
     """The agent and id of each tool call that has raised an exception. A custom agent can handle it."""
     adopted: dict[str, BaseAgent] = field(default_factory=dict[str, "BaseAgent"])

@@ -29,11 +29,13 @@ from amends._definition.methods import Call, check_call
 from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
 from amends.adk._append import serialize_appends
 from amends.adk._arguments import InvalidInputError, problems_in
+from amends.adk._assignments import watch_assignments
 from amends.adk._given import Given, running_node
 from amends.adk._history import (
     CLOSED,
     CONTINUES,
     GIVEN,
+    READ,
     RUNNING,
     STATE_KEYS,
     STEP,
@@ -86,6 +88,11 @@ _RESULT_KEYS = ("saga_id", "saga_status", "saga_reason", "saga_unproven")
 _RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
 """How the step of a `saga_tool` ends in earlier releases."""
 
+_INSIDE_NODE = (
+    "SagaSequence %s runs inside another agent that is a workflow node. After a crash, ADK starts the next node while "
+    'saga_status is "running", and the saga rolls back later: make the sequence itself the node'
+)
+
 MAX_TAKEOVERS = 3
 """How often a run takes its saga back from concurrent runs of the same invocation."""
 
@@ -132,6 +139,7 @@ class SagaSequence(BaseAgent):
     def model_post_init(self, context: Any, /) -> None:
         """Adopt the agents that follow the outcome, and check the stages."""
         super().model_post_init(context)
+        watch_assignments()
         for agent in (*self.after_commit, *self.after_rollback):
             if agent.parent_agent is not None:
                 raise DefinitionError(f"agent {agent.name} already has the parent {agent.parent_agent.name}")
@@ -231,6 +239,7 @@ class SagaSequence(BaseAgent):
         ctx = on_call_branch(ctx, self.name)
         place = Place(self, ctx, Given(ctx))
         if (record := place.enter()) and record.ended:  # A resumed parent must not start a second saga.
+            await self._check_meant(place)
             if event := self._pass(ctx, place, record):
                 yield event
             await self._raise_again(place, record)
@@ -262,6 +271,16 @@ class SagaSequence(BaseAgent):
 
     def _connect(self) -> AbstractAsyncContextManager[SagaClient]:
         return SagaClient(self.coordinator) if isinstance(self.coordinator, str) else nullcontext(self.coordinator)
+
+    async def _check_meant(self, place: Place) -> None:
+        """Stop a parent that may mean a new saga or one that has ended. Either status could be false for it."""
+        if not place.refusal:
+            return
+        async with self._connect() as client:
+            for each in (each for each in place.records if not each.decision):
+                with suppress(AmendsError):  # It has ended, or its idle timeout will end it.
+                    await client.abort(each.saga_id, place.refusal)
+        raise AmendsError(place.refusal)
 
     async def _raise_again(self, place: Place, record: Record) -> None:
         """Repeat the exception of an ended saga, so that a replayed tool takes the same path as before."""
@@ -359,6 +378,8 @@ class SagaSequence(BaseAgent):
         )
 
     def _start(self, ctx: InvocationContext, place: Place, record: Record | None) -> Event:
+        if record is None and place.is_lost_in_a_crash:
+            log.warning(_INSIDE_NODE, self.name)
         saga_id = record.saga_id if record else place.new_saga_id()
         given = (record and (record.start.custom_metadata or {}).get(GIVEN)) or place.given_metadata()
         state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
@@ -482,7 +503,8 @@ class SagaSequence(BaseAgent):
                 actions = EventActions(
                     state_delta=dict(state), agent_state={"finished": []} if ctx.is_resumable else None
                 )
-                yield (decision := new_event(ctx, actions, content=content, custom_metadata={CONTINUES: True}))
+                metadata = {CONTINUES: True, READ: sorted(run.read)}
+                yield (decision := new_event(ctx, actions, content=content, custom_metadata=metadata))
             after, content = _after(ctx, run, agents, decision), None
             async with aclosing(self._run_phase(after, place)) as events:
                 async for event in events:
@@ -492,6 +514,7 @@ class SagaSequence(BaseAgent):
             state |= _after_error(after)
         raises = self.reraise and not isinstance(outcome, Committed)
         last = self._end(ctx, state)
+        last.custom_metadata = {**(last.custom_metadata or {}), READ: sorted(run.read)}
         last.content, last.actions.route = content, status if place.is_node and not raises else None
         yield last
         if raises and not isinstance(outcome, Committed):

@@ -22,7 +22,7 @@ from amends._definition.payloads import from_message
 from amends.adk._agents import new_event
 from amends.adk._arguments import InvalidInputError
 from amends.adk._finished import check_repeat
-from amends.adk._history import CONFIRMATION, STEP, writes
+from amends.adk._history import CONFIRMATION, READ, STEP, writes
 from amends.adk._messages import Json
 from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._own_steps import open_turns, record_dropped
@@ -263,7 +263,7 @@ class SagaStage(BaseAgent):
             ctx.set_agent_state(self.name, end_of_agent=True)
         state = output_delta(self.output_key, result, ctx.session.state) if self.output_key else {}
         actions = EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None)
-        return new_event(ctx, actions, custom_metadata={STEP: result.step})
+        return new_event(ctx, actions, custom_metadata={STEP: result.step, READ: sorted(run.read)})
 
     def _request(self, run: Run, ctx: InvocationContext) -> Request:
         state, delegate = FreshState(run, ctx, self), run.delegate_of(ctx.session)

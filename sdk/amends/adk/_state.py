@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 
 
 _Path = list[tuple[int, Any]]
+_PLACEHOLDER = re.compile(r"(?<![$\\{])\{+\s*([\w:]+)\??\s*\}")
 
 
 class StaleInputError(KeyError):
@@ -57,6 +59,23 @@ class StaleInputError(KeyError):
 def output_keys(agents: Iterable[BaseAgent]) -> set[str]:
     """Return the `output_key` of each agent, stage and tool."""
     return {key for each in _writers(agents) if (key := getattr(each, "output_key", None))}
+
+
+def instruction_keys(agents: Iterable[BaseAgent]) -> set[str]:
+    """Return the state keys that the instructions of these agents and of all agents below them name."""
+    return {key for each in _writers(agents) for key in _placeholders(each)}
+
+
+def _placeholders(agent: object) -> list[str]:
+    instruction = getattr(agent, "instruction", None)
+    return _PLACEHOLDER.findall(instruction) if isinstance(instruction, str) else []
+
+
+def check_instruction(run: Run, agent: BaseAgent) -> None:
+    """Raise `UnknownValueError` if ADK has filled an instruction with the item of another saga."""
+    for key in _placeholders(agent):
+        if run.given.is_pending(run.whole.first, key) and _last_write(run.whole.events(), key) is None:
+            run.given.check_shown(key)
 
 
 def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
@@ -109,7 +128,11 @@ class StateCopy(dict[str, Any]):
         self._state = state
         for key in keys:
             with suppress(KeyError, UnknownValueError):
-                self[key] = state[key]
+                self[key] = state.value_of(key)
+
+    def __getitem__(self, key: str) -> Any:
+        self._state.note_read(key)
+        return super().__getitem__(key)
 
     def __missing__(self, key: str) -> Any:
         return self._state[key]
@@ -146,6 +169,14 @@ class FreshState(Mapping[str, Any]):
         self._sources: list[tuple[object, str, Callable[[_Path, object], object]]] = []
 
     def __getitem__(self, key: str) -> Any:
+        self.note_read(key)
+        return self.value_of(key)
+
+    def note_read(self, key: object) -> None:
+        """Record that a request depends on a key, which need not exist."""
+        self._run.read.add(str(key))
+
+    def value_of(self, key: str) -> Any:
         if key not in self._values:
             self._values[key] = self._load(key)
         return self._values[key]
@@ -219,8 +250,10 @@ class FreshState(Mapping[str, Any]):
         is_result = event is not None and event.author != USER and ":" not in key
         if self._stage is not None and (is_output or is_result):
             self.write_of(key, required=True)
-        if self._given.is_unstored(self._start, key) and _last_write(self._whole, key) is None:
-            return event, self._as_given(key, last)
+        if _last_write(self._whole, key) is None:
+            self._given.check_own(key)
+            if self._given.is_unstored(self._start, key):
+                return event, self._as_given(key, last)
         if key.startswith("temp:") or last is None:
             return event, self._state[key]
         is_assigned = _is_changed(self._state.get(key), last, key)
@@ -237,7 +270,6 @@ class FreshState(Mapping[str, Any]):
     def _as_given(self, key: str, last: Event | None) -> Any:
         """Return the value with which the saga began, unless the sequence's own code has assigned another."""
         given, run, value = self._given, self._run, self._state.get(key)
-        given.check_own(key)
         is_stored = last is not None and not _is_changed(value, last, key)
         may_assign = not run.ctx.branch or DELEGATE.get() or any(map(is_custom, run.started.values()))
         if may_assign and not (given.is_unchanged(key) or is_stored or given.is_outside(key, value)):

@@ -34,6 +34,7 @@ from amends.adk._history import (
     is_within,
     text_of,
 )
+from amends.adk._outputs import UnknownValueError
 from amends.adk._own_steps import (
     agent_ended,
     agent_reached,
@@ -56,6 +57,7 @@ from amends.adk._resume import (
     progress_in,
 )
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
+from amends.adk._state import check_instruction
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
 from amends.adk._turns import (
@@ -147,6 +149,11 @@ class Watcher(BasePlugin):
                 turn.stored_before = _count_stored(turn)
             _note_work(run, callback_context)
             model_called()
+            try:
+                if turn and callback_context.session is run.ctx.session:
+                    check_instruction(run, turn.agent)
+            except UnknownValueError as error:
+                await run.fail(f"the instruction of {callback_context.agent_name} is wrong: {error}")
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
         """Note a partial response here too, because the session does not keep a sub-agent's partial events."""
