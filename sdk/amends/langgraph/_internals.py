@@ -210,6 +210,13 @@ def handler_questions(checkpoint: CheckpointTuple | None, tasks: Container[str])
     return [each for task_id, value in asked if task_id not in tasks and task_id not in ended for each in value]
 
 
+def last_node(checkpoint: CheckpointTuple) -> str | None:
+    """Return the node that ran last, which is the default `as_node` of `update_state`. A new entrypoint has none."""
+    seen = checkpoint.checkpoint["versions_seen"]
+    nodes = (node for node in seen if node == START or not node.startswith("__"))
+    return max(((version, node) for node in nodes for version in seen[node].values()), default=(None, None))[1]
+
+
 def routed_nodes(channels: Iterable[str]) -> set[str]:
     """Return the nodes that these channels trigger."""
     return {channel.removeprefix(TRIGGER_PREFIX) for channel in channels if channel.startswith(TRIGGER_PREFIX)}

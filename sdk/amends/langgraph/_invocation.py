@@ -23,13 +23,14 @@ from amends.langgraph._internals import (
     hooks,
     is_by_id,
     is_supported,
+    last_node,
     routed_nodes,
     sent_nodes,
     triggers,
 )
 from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
-from amends.langgraph._records import node_of
-from amends.langgraph._tasks import PASSED_NOTE, Tasks
+from amends.langgraph._records import Record, node_of
+from amends.langgraph._tasks import CLAIM_NOTE, PASSED_NOTE, Tasks
 from amends.langgraph._thread import (
     SAGA_KEY,
     GraphRunError,
@@ -264,18 +265,20 @@ class Invocation:
         if len(lineage) == 1:
             return
         waiting, tasks = Counter[str](), [(await self._graph.aget_state(each.config)).tasks for each in lineage]
-        # `as_node=name` gives a node an empty first entry in `versions_seen`. `as_node=END` fills the entry of each
-        # waiting node, except that of a `Send`, for which only `as_node=name` stores a result.
+        # `as_node=name` stores a result for a task that has not run, unless it forks or writes nothing. It also gives
+        # a node an empty first entry in `versions_seen`, which `as_node=END` does only for a `Send`.
         seen, seen_before = (each.checkpoint["versions_seen"] for each in (lineage[0], lineage[-1]))
-        replaced = {node for node, versions in seen.items() if not versions and node not in seen_before}
-        results, sent = set[str](), set[str]()
+        named, replaced = {node for node in seen if not seen[node] and node not in seen_before}, Counter[str]()
+        records = map(Record._make, await self.thread.notes(CLAIM_NOTE))
+        ran = {each.task.rpartition(":")[2] for each in records if not each.failed}
         for checkpoint, listed in zip(lineage[1:], tasks[1:], strict=True):
             before = [task for task in listed if task.id not in empty_tasks(checkpoint)]
             waiting |= Counter(task.name for task in before) | Counter(routed_nodes(command_writes(checkpoint)))
-            results |= {task.name for task in before if task.result is not None}
-            sent |= sent_nodes(checkpoint)
-        replaced -= sent - results
-        if lost := waiting - Counter([*replaced, *(task.name for task in tasks[0])]):
+            replaced |= Counter(task.name for task in before if task.result is not None and task.id not in ran)
+            named -= sent_nodes(checkpoint)
+        default = last_node(lineage[-1])  # an edit without `as_node` is not meant to stand in for a node
+        kept = [node for node in (replaced | Counter(named)).elements() if default not in (node, None)]
+        if lost := waiting - Counter([*kept, *(task.name for task in tasks[0])]):
             raise GraphRunError(
                 f"the graph was waiting for {', '.join(sorted(lost))}, whose task or result update_state has dropped; "
                 f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']} with Command(update=..., goto=...) "
@@ -468,7 +471,7 @@ class Invocation:
         if all(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE)):
             if must_wait:
                 raise GraphRunError(UNSEEN_BREAKPOINT)
-            await self._check_update(state, command.update)
+            await self._check_command(state, command)
         others = sum(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE))
         await thread.note(UPDATE_NOTE, key, [key, run, checkpoint_id, await self._count_updates(checkpoint_id), others])
         first, place, before, earlier = next(rest for noted, *rest in await thread.notes(UPDATE_NOTE) if noted == key)
@@ -484,12 +487,23 @@ class Invocation:
             "or use update_state"
         )
 
-    async def _check_update(self, state: StateSnapshot, update: object) -> None:
-        """Refuse an update of a key that a paused subgraph node has copied. The subgraph would use the old value."""
+    async def _check_command(self, state: StateSnapshot, command: Command[Any]) -> None:
+        """Refuse an `update` or a `goto` that a waiting task would ignore."""
         started = {node_of(namespace.partition("|")[0]) for namespace in await self._subgraph_heads(state)}
-        for task in (each for each in state.tasks if each.name in started and each.result is None):
-            if isinstance(subgraph := self._graph.nodes[task.name].bound, Pregel):
-                keys = _updated_keys(update) & set(cast("Any", subgraph).channels)
+        sent = sent_nodes(cast("CheckpointTuple", await self.thread.get("", checkpoint_of(state.config))))
+        for task in (each for each in state.tasks if each.result is None):
+            if command.goto and command.resume is None and await self._may_be_at_breakpoint(state):
+                raise GraphRunError(
+                    f"a goto would pass the breakpoint and also run {task.name}; "
+                    "to skip that node, call update_state with it as as_node, or abort the saga"
+                )
+            if command.update and task.name in sent:
+                raise GraphRunError(
+                    f"{task.name} has its input from a Send, and would ignore this update; "
+                    "put the value in the answer, or call update_state and resume with None"
+                )
+            if task.name in started and isinstance(subgraph := self._graph.nodes[task.name].bound, Pregel):
+                keys = _updated_keys(command.update) & set(cast("Any", subgraph).channels)
                 if keys:
                     raise GraphRunError(
                         f"the paused subgraph {task.name} has its own copy of {', '.join(sorted(keys))}, and would "

@@ -581,7 +581,7 @@ class Tasks(GraphCallbackHandler):
     async def _skipped(self, attempt: Attempt) -> AsyncIterator[str]:
         """Yield a reason for each node that a resumed subgraph did not run, and each input or answer that was lost."""
         stopped = {value[1] for kind, value in self._notes.copy() if kind == STOPPED_NOTE and value[0] == attempt.task}
-        if stopped - (inputs := set(attempt.inputs.values())) and inputs - stopped:
+        if attempt.inputs and stopped - set(attempt.inputs.values()):
             yield CHANGED_INPUT.format(node_of(attempt.task))
         for namespace, checkpoint_id in attempt.resumed:
             if (resumed := await self._thread.get(namespace, checkpoint_id)) is None:

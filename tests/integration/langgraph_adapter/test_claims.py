@@ -8,10 +8,10 @@ import pytest
 from langchain_core.messages import AIMessage, HumanMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import ToolException, tool
-from langgraph.func import task
+from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, StateGraph
 from langgraph.prebuilt import ToolNode
-from langgraph.types import Command, Send, interrupt
+from langgraph.types import Command, Send, StateUpdate, interrupt
 
 from amends import Rejected, StepRejected
 from amends.langgraph import GraphRunError, _turns, current_saga
@@ -528,3 +528,41 @@ async def test_restarted_node_may_change_a_rejected_request(shop, read_only):
     for card in ("amex", "cash"):
         await shop.run(graph, Command(resume=True, update={"notes": [card]}))
     assert ((await shop.run(graph, YES)).status, len(calls), shop.names("s")) == ("committed", 3, ["cash"])
+
+
+@pytest.mark.parametrize("sends", [0, 1, 2])
+async def test_update_state_stands_in_for_a_node_on_each_lap(shop, sends):
+    builder = StateGraph(State).add_node("plan", lambda _: None).add_node("act", buys("tea")).add_edge(START, "plan")
+    route = [Send("act", {})] * sends or "act"
+    builder.add_conditional_edges("plan", lambda state: END if "stop" in state["notes"] else route)
+    await shop.start(graph := builder.add_edge("act", "plan").compile(shop.saver, interrupt_before=["act"]))
+    for note in ("again", "stop"):
+        await graph.abulk_update_state(shop.config, [[StateUpdate({"notes": [note]}, "act")] * max(sends, 1)])
+        run = await shop.run(graph, None)
+    assert (run.status, shop.log) == ("committed", [])
+
+
+@pytest.mark.parametrize("shape", ["entrypoint", "loop"])
+async def test_update_state_without_as_node_does_not_stand_in_for_an_approval(shop, shape):
+    async def asks_again(state):
+        interrupt("approve?")
+        return Command(goto="n0")
+
+    await shop.start(graph := entrypoint(shop.saver)(asks) if shape == "entrypoint" else shop.chain(asks_again))
+    if shape == "loop":
+        await shop.run(graph, YES)
+    await graph.aupdate_state(shop.config, {"notes": ["note"]})
+    with pytest.raises(GraphRunError, match="update_state has dropped"):
+        await shop.run(graph, None)
+
+
+async def test_command_that_a_waiting_task_would_ignore_is_refused(shop):
+    builder = StateGraph(State).add_node(acts).add_node("cancel", lambda _: None)
+    builder.add_conditional_edges(START, lambda state: Send("acts", state))
+    await shop.run(graph := builder.compile(shop.saver, interrupt_before=["acts"]), {"notes": ["tea"]})
+    edit = {"notes": ["cup"]}
+    for command, reason in ((Command(update=edit), "from a Send"), (Command(goto="cancel"), "also run acts")):
+        with pytest.raises(GraphRunError, match=reason):
+            await shop.run(graph, command)
+    await graph.aupdate_state(shop.config, edit)
+    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["cup"])

@@ -338,3 +338,15 @@ async def test_subgraph_that_stopped_before_its_step_does_not_act_on_old_input(s
     run = await shop.run(graph, None)
     expected = ("committed", False, ["tea"]) if item == "tea" else ("compensated", True, [])
     assert (run.status, "passed other input" in str(run.error), shop.names("s")) == expected
+
+
+async def test_update_is_not_lost_between_two_breakpoints_of_a_subgraph(shop):
+    subgraph = shop.chain(lambda _: None, lambda _: None, subgraph=True, interrupt_before="*")
+
+    async def calls(state):
+        await subgraph.ainvoke(state)
+
+    await shop.start(graph := shop.chain(calls))
+    await shop.run(graph, Command(update={"notes": ["new"]}))
+    run = await shop.run(graph, None)
+    assert (run.status, "passed other input" in str(run.error)) == ("compensated", True)
