@@ -53,7 +53,7 @@ class Attempt:
         subgraphs: The subgraphs that are running.
         counters: Numbers the equal questions and the equal reads of the attempt.
         positions: Numbers all questions of the attempt.
-        subgraphs_before: How many subgraphs the task's earlier attempts in this run have invoked.
+        subgraphs_before: How many subgraphs the task's earlier attempts have invoked.
         error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
         frames: The frames that `error` had passed when the attempt ended.
     """
@@ -104,6 +104,10 @@ class Attempt:
     def key(self, digest: str) -> str:
         """Name the next question or read with this digest. A restarted task gets the same names."""
         return f"{self.place} {digest} {next(self.counters.setdefault(digest, count()))}"
+
+    def subgraph_number(self, namespace: str) -> int:
+        """Return a subgraph's number among those that this attempt has invoked."""
+        return (int(last) if (last := namespace.rpartition("|")[2]).isdigit() else 0) - self.subgraphs_before
 
     def retried_by(self, task: str) -> list[Attempt]:
         """Return the earlier calls of a `@task` with the same arguments, whose errors the attempt has caught."""

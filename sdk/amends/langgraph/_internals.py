@@ -1,7 +1,7 @@
 """Every name and format that the adapter uses and LangGraph does not document.
 
 The public API does not report which question gets an answer, an `interrupt()` whose exception is caught, a `@task` call
-that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control whether a subgraph resumes.
+that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control which subgraph resumes.
 `is_supported` tests these names on a real graph, so that a LangGraph release that changes one is refused before it can
 commit a saga wrongly.
 """
@@ -14,6 +14,7 @@ import threading
 from contextlib import suppress
 from contextvars import Context
 from inspect import currentframe
+from itertools import count
 from traceback import walk_stack
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -149,6 +150,19 @@ def resume_only_own_call(call: Mapping[str, Any], caller: str) -> None:
             config["configurable"] = {**config["configurable"], RESUMING_KEY: _ResumesOwnCall(caller)}
 
 
+def skip_subgraphs(config: Any, least: int) -> int:
+    """Return the number that a starting task gives its first subgraph, and make it at least `least`.
+
+    LangGraph's count continues after a retry, but not after a resume, which would open the failed attempt's subgraphs.
+    """
+    scratchpad = config.get("configurable", {}).get("__pregel_scratchpad")
+    if not hasattr(scratchpad, "subgraph_counter"):  # the code has only a part of its node's config
+        return 0
+    first = max(cast("int", scratchpad.subgraph_counter()), least)
+    object.__setattr__(scratchpad, "subgraph_counter", count(first).__next__)
+    return first
+
+
 def is_call(metadata: Mapping[str, Any]) -> bool:
     """Whether a task is a `@task` call and not a node."""
     return metadata["langgraph_path"][-1] is True
@@ -258,7 +272,7 @@ async def _probe() -> bool:
             await cast("Any", task)(cache_policy=CachePolicy())(called)(1)
 
     async def second(_: object) -> None:
-        seen.append(interrupt("first"))
+        seen.extend([skip_subgraphs(get_config(), 3), interrupt("first")])
         interrupt("second")
 
     async def last(_: object) -> None:
@@ -279,7 +293,7 @@ async def _probe() -> bool:
     (paused,) = waiting_tasks(head)
     stored = [value for _, channel, value in head.pending_writes or () if channel == RESUME_CHANNEL and value]
     found = calls, seen, sorted(triggers(head).values()), len(command_writes(head)), asked.id, stored
-    return found == ([((1,), {})] * 2, [True, True, "yes"], waiting, 1, interrupt_id(f"second:{paused}", 7), [])
+    return found == ([((1,), {})] * 2, [True, True, 3, "yes"], waiting, 1, interrupt_id(f"second:{paused}", 7), [])
 
 
 async def _probe_resume() -> bool:

@@ -56,14 +56,10 @@ if TYPE_CHECKING:
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
-FINAL_NOTE, RETURNED_NOTE = "amends_final", "amends_returned"
+FINAL_NOTE, RETURNED_NOTE, ADDRESSED_NOTE = "amends_final", "amends_returned", "amends_addressed"
 INVALID_STATE = (ValueError, TypeError)
 """What `aget_state` raises if the stored state does not fit the next node's Pydantic model or dataclass."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
-UNSEEN_BREAKPOINT = (
-    "a failed call may have stopped at a breakpoint, which this Command would pass; "
-    "resume with None to get that pause, and send the Command again"
-)
 
 
 class _Answer(NamedTuple):
@@ -102,6 +98,7 @@ class Invocation:
         self._fresh: dict[str, object] = {}
         self._pending: tuple[Interrupt, ...] = ()
         self._is_returned = False
+        self._breakpoints = set[str]()
         self._returning: _Pause | None = None
         self._own: CheckpointTuple | None = None
         with _as_root_graph():
@@ -111,6 +108,7 @@ class Invocation:
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
         if self._starts:
             self.labels[INPUT_LABEL] = self.thread.digest(self._input)
+        self._addressed = checkpoint_of(config) and self.thread.digest([checkpoint_of(config), self._input])
 
     @property
     def is_new(self) -> bool:
@@ -131,10 +129,10 @@ class Invocation:
             )
         if not self._starts and given is not None and given.resume is None and not (given.update or given.goto):
             raise GraphRunError("the Command is empty: resume=None is no answer; pass None to continue without one")
-        latest = await thread.get()
-        is_latest = checkpoint_of(self._config) in (None, latest and latest.checkpoint["id"])
-        if not is_latest or checkpoint_of(self._graph.config or {}) or address.get("checkpoint_ns"):
+        if checkpoint_of(self._graph.config or {}) or address.get("checkpoint_ns"):
             raise GraphRunError(TIME_TRAVEL)
+        latest = await thread.get()
+        await self._is_late_repeat(latest.config if latest else {})
         self._own = await thread.latest_of(self._saga_id)
         if self._own is not None:
             return
@@ -153,6 +151,18 @@ class Invocation:
                 f"an earlier run on thread {thread.id!r} has left a join or a deferred node waiting "
                 f"({', '.join(waiting)}), which this saga would inherit; use a new thread_id"
             )
+
+    async def _is_late_repeat(self, latest: RunnableConfig) -> bool:
+        """Whether the call's `checkpoint_id` was the latest at its first try and no longer is. Refuse any other one."""
+        if (chosen := checkpoint_of(self._config)) in (None, checkpoint_of(latest)):
+            return False
+        if self._starts and any(
+            checkpoint_of(each.parent_config or {}) == chosen for each in await self.thread.inputs()
+        ):
+            return True
+        if self._addressed not in await self.thread.notes(ADDRESSED_NOTE):
+            raise GraphRunError(TIME_TRAVEL)
+        return True
 
     @asynccontextmanager
     async def turn(self, client: SagaClient, wait: timedelta | None) -> AsyncGenerator[None]:
@@ -219,14 +229,16 @@ class Invocation:
         self._pending, self._is_returned = state.interrupts, pause in returned
         has_failed = all(each.checkpoint_id != pause.checkpoint_id for each in returned)
         must_wait = has_failed and await self._may_be_at_breakpoint(state)
-        if self._starts or (self._input is None and self._turn.overlapped):
+        if self._starts or await self._is_late_repeat(state.config) or (self._input is None and self._turn.overlapped):
             await self._repeat(state)
         elif self._input is None:
             self.stays_paused = must_wait
         elif self._input.resume is not None:
-            await self._claim_answers(state, self._input, must_wait=must_wait)
+            await self._claim_answers(state, self._input)
         elif await self._is_applied(state, self._input, [], must_wait=must_wait):
             await self._repeat(state)
+        if self._addressed:
+            await self.thread.note(ADDRESSED_NOTE, self._addressed, self._addressed)
 
     async def _resumable_state(self) -> StateSnapshot:
         """Return the latest state, unless a change outside `run_graph` has separated it from the saga."""
@@ -316,7 +328,7 @@ class Invocation:
         """Run the graph until it pauses or ends."""
         if self.stays_paused:
             return
-        self._turn.invoked = True
+        self._turn.invoked, tasks.breakpoints = True, self._breakpoints
         tasks.subgraph_nodes = {name for name, node in self._graph.nodes.items() if isinstance(node.bound, Pregel)}
         stored = await self._accepted(*self._fresh)
         answers = {key: self._fresh.get(each.slot, each.value) for key, each in stored.items()}  # keeps a tuple a tuple
@@ -391,17 +403,19 @@ class Invocation:
             for option in ("interrupt_before", "interrupt_after")
         )
         waits = after or any(before == "*" or task.name in before for task in state.tasks)
-        return bool(waits and not state.interrupts) or await self._subgraph_waits(state)
+        return bool((waits and not state.interrupts) or await self._waiting_subgraphs(state))
 
-    async def _subgraph_waits(self, state: StateSnapshot) -> bool:
-        """Whether a subgraph has not gone past its latest checkpoint, where it may have a breakpoint."""
+    async def _waiting_subgraphs(self, state: StateSnapshot) -> set[str]:
+        """Return the subgraphs that have not gone past their latest checkpoint, where they may have a breakpoint."""
         passed = await self.thread.notes(PASSED_NOTE)
-        return any(
-            head.metadata.get("source") != "input" and [namespace, next_superstep(head)] not in passed
+        return {
+            namespace
             for namespace, head in (await self._subgraph_heads(state)).items()
-        )
+            if head.metadata.get("source") != "input"
+            and all([namespace, place] not in passed for place in (next_superstep(head), head.checkpoint["id"]))
+        }
 
-    async def _claim_answers(self, state: StateSnapshot, command: Command[Any], *, must_wait: bool) -> None:
+    async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
         """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.
 
         LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.
@@ -428,10 +442,8 @@ class Invocation:
                 "send them in their own Command, and then answer"
             )
         await self._check_first(fresh)
-        if fresh.keys() <= (await self._accepted()).keys():
-            self.stays_paused = await self._subgraph_waits(state)
-        elif must_wait:
-            raise GraphRunError(UNSEEN_BREAKPOINT)
+        self._breakpoints = await self._waiting_subgraphs(state)
+        self.stays_paused = bool(self._breakpoints) and fresh.keys() <= (await self._accepted()).keys()
         if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
             command = replace(command, update=None, goto=())
         invalid = await self.thread.notes(INVALID_NOTE)
@@ -470,7 +482,10 @@ class Invocation:
         key = thread.digest([checkpoint_id if interrupts else "", interrupts, command.update, command.goto])
         if all(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE)):
             if must_wait:
-                raise GraphRunError(UNSEEN_BREAKPOINT)
+                raise GraphRunError(
+                    "a failed call may have stopped at a breakpoint, which this Command would pass; "
+                    "resume with None to get that pause, and send the Command again"
+                )
             await self._check_command(state, command)
         others = sum(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE))
         await thread.note(UPDATE_NOTE, key, [key, run, checkpoint_id, await self._count_updates(checkpoint_id), others])

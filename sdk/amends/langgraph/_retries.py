@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from langchain_core.runnables import RunnableWithFallbacks
+from langgraph.errors import GraphInterrupt
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator, Mapping
@@ -22,11 +23,11 @@ class Runs:
     """The tree of the runnables and tools that run inside tasks.
 
     Attributes:
-        failed: The runs that have raised an error or returned a tool's error message.
+        failed: The error of each run that has raised one, or None if it has returned a tool's error message.
     """
 
     def __init__(self) -> None:
-        self.failed = set["UUID | None"]()
+        self.failed: dict[UUID | None, BaseException | None] = {}
         self._parents: dict[UUID | None, UUID | None] = {}
         self._children: dict[UUID | None, dict[UUID, Hashable]] = {}
         self._fallbacks, self._replaced = set["UUID | None"](), set["UUID | None"]()
@@ -45,14 +46,20 @@ class Runs:
             details: The arguments of the start event.
             current: The run whose code has started it. In a batch, that is not its parent.
             runnable: The object that runs, if it is known.
+
+        Raises:
+            GraphInterrupt: A retry or a fallback has caught it. Once no try is left, they let it propagate.
         """
         parent = self._parents.get(run_id)
         if isinstance(runnable, RunnableWithFallbacks) or details.get("name") == RunnableWithFallbacks.__name__:
             self._fallbacks.add(run_id)
-        is_retry = any(tag.startswith(RETRY_TAG) for tag in details.get("tags") or ())
-        # A batch continues with an input that has failed only to retry it or to fall back.
-        replaces_all = is_retry or parent in self._fallbacks or current not in (parent, None)
+        is_retry = parent in self._fallbacks or any(tag.startswith(RETRY_TAG) for tag in details.get("tags") or ())
         siblings = self._children.setdefault(parent, {})
+        for error in map(self.failed.get, siblings.copy()):
+            if is_retry and isinstance(error, GraphInterrupt):
+                raise error
+        # A batch continues with an input that has failed only to retry it or to fall back.
+        replaces_all = is_retry or current not in (parent, None)
         failed = ((each, its) for each, its in siblings.copy().items() if each in self.failed)
         self._replaced.update([each for each, its in failed if replaces_all or its == job])
         siblings[run_id] = job

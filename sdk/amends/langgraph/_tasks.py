@@ -20,7 +20,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.callbacks import GraphCallbackHandler
 from langgraph.constants import END
-from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
+from langgraph.errors import GraphDrained, GraphInterrupt, GraphRecursionError, ParentCommand
 from langgraph.pregel import Pregel
 from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel
@@ -33,6 +33,7 @@ from amends.langgraph._internals import (
     is_by_id,
     is_call,
     resume_only_own_call,
+    skip_subgraphs,
     slot_of,
     starting_call,
     triggers,
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
 PLAIN_NOTE, READ_NOTE, REJECTED_NOTE = "amends_plain_answer", "amends_read", "amends_rejected"
+RETRIED_NOTE = "amends_retried"
 INPUT_NOTE, USED_NOTE, STOPPED_NOTE = "amends_subgraph_input", "amends_used_input", "amends_stopped_input"
 MANAGED_KEYS = ("remaining_steps", "is_last_step")
 """LangGraph computes these state keys again in each run."""
@@ -92,6 +94,7 @@ class Tasks(GraphCallbackHandler):
         at_breakpoint: Whether a static breakpoint has stopped this run.
         lost: The steps that the graph must request again, because their checkpoints are gone.
         errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
+        breakpoints: The subgraphs that must stay at their latest checkpoint, because an answer passes no breakpoint.
         subgraph_nodes: The root graph's nodes that are subgraphs. No code of theirs can act on a changed input.
     """
 
@@ -99,7 +102,7 @@ class Tasks(GraphCallbackHandler):
 
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started = self.at_breakpoint = False
-        self.lost, self.subgraph_nodes = set[str](), set[str]()
+        self.lost, self.breakpoints, self.subgraph_nodes = set[str](), set[str](), set[str]()
         self.questions, self.watchdog = Questions(self._note), Watchdog()
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
@@ -109,7 +112,6 @@ class Tasks(GraphCallbackHandler):
         self._callers: dict[str, Attempt] = {}
         self._ended: list[Attempt] = []
         self._plain_runs = set[UUID | None]()
-        self._subgraph_counts: dict[str, int] = {}
         self._tree = Runs()
         self._holders: dict[str, set[UUID | None]] = {}
         self._graph_callers: dict[str, Attempt] = {}
@@ -146,11 +148,11 @@ class Tasks(GraphCallbackHandler):
             if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
                 raise self._refuse(attempt.parent, SEPARATE)
             attempt.place = slot_of(metadata)
-            attempt.subgraphs_before = self._subgraph_counts.get(task, 0)
+            attempt.subgraphs_before = self._skip_failed_subgraphs(task, call.get("config") or {})
             if attempt.parent is not None and is_call(metadata):
                 attempt.arguments = attempt.parent.calls.setdefault(task, "")
             if attempt.parent is not None:
-                number = self._subgraph_number(attempt.parent, attempt.graph) if attempt.arguments is None else ""
+                number = attempt.parent.subgraph_number(attempt.graph) if attempt.arguments is None else ""
                 attempt.place = f"{attempt.parent.place}|{number} {attempt.place}"
             self._begin(attempt)
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
@@ -179,7 +181,7 @@ class Tasks(GraphCallbackHandler):
         if (attempt := self._runs.get(run_id)) is not None:
             attempt.tools.discard(run_id)
         if isinstance(output, ToolMessage) and output.status == "error":
-            self._tree.failed.add(run_id)
+            self._tree.failed[run_id] = None
 
     def on_question(self, question: object) -> object:
         """Return the answer for an `interrupt()`, or note that it is about to raise."""
@@ -225,6 +227,9 @@ class Tasks(GraphCallbackHandler):
         elif (PLAIN_NOTE, (event.checkpoint_id,)) in self._notes:
             raise self._refuse(attempt, REUSED)
         self._check_input(attempt, namespace, event.run_id)
+        if namespace in self.breakpoints:
+            raise GraphInterrupt
+        self._note(PASSED_NOTE, namespace, event.checkpoint_id)  # no node may follow
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) and attempt.run_id in (run_id, details.get("parent_run_id")):
@@ -247,7 +252,7 @@ class Tasks(GraphCallbackHandler):
         if (attempt := self._runs.get(run_id)) is None:
             return
         if not isinstance(error, ParentCommand):
-            self._tree.failed.add(run_id)
+            self._tree.failed[run_id] = error
         codes = (frame.f_code for frame, _ in walk_tb(error.__traceback__))
         if isinstance(error, KeyError | RuntimeError) and interrupt.__code__ in list(codes)[-2:]:
             self._refuse(attempt, DETACHED.format("interrupt() in {}"))
@@ -258,7 +263,7 @@ class Tasks(GraphCallbackHandler):
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
-        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE):
+        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE, RETRIED_NOTE):
             self._notes |= {(kind, tuple(value)): True for value in await self._thread.notes(kind)}
         for step, path in await self._read():
             if step in effects:
@@ -280,7 +285,7 @@ class Tasks(GraphCallbackHandler):
 
     def name_step(self, step: str, key: str | None = None) -> str:
         """Return the name for a call. It gets a suffix if another call was rejected, so that the step runs again."""
-        rejected = [value for kind, value in self._notes.copy() if kind == REJECTED_NOTE]
+        rejected = self._noted(REJECTED_NOTE)
         name = step
         while (name, key) not in rejected and any(each == name for each, _ in rejected):
             name = f"{step[:47]}_{self._digest(name)}"
@@ -324,7 +329,7 @@ class Tasks(GraphCallbackHandler):
         runs = {*(each.run_id for each in attempt.nesting), *self._tree.path(_run_id())}
         # Only the retry of a runnable that has failed may repeat a step of this run.
         earlier, self._holders[step] = self._holders.get(step), runs
-        if (earlier and not earlier & self._tree.failed) or await self._is_finished(step, attempt):
+        if (earlier and earlier.isdisjoint(self._tree.failed.copy())) or await self._is_finished(step, attempt):
             raise self._refuse(attempt, REPEATED.format(step))
 
     def discard(self, step: str) -> None:
@@ -408,7 +413,7 @@ class Tasks(GraphCallbackHandler):
         if run_id not in caller.inputs:
             return
         call = (caller.task, namespace)
-        earlier = {value[2] for kind, value in self._notes.copy() if kind == INPUT_NOTE and value[:2] == call}
+        earlier = {value[2] for value in self._noted(INPUT_NOTE) if value[:2] == call}
         if earlier - {caller.inputs[run_id]}:
             caller.changed.add(namespace)
             if (USED_NOTE, call) in self._notes:
@@ -444,11 +449,12 @@ class Tasks(GraphCallbackHandler):
         """Return an error that fails the attempt and its retries, even if the user's code catches it."""
         return self.errors.setdefault(attempt.task, GraphRunError(reason.format(node_of(attempt.task))))
 
-    def _subgraph_number(self, caller: Attempt, namespace: str) -> int:
-        """Return a subgraph's number in its caller. LangGraph's own continues after a retry, but not after a resume."""
-        number = int(last) if (last := namespace.rpartition("|")[2]).isdigit() else 0
-        self._subgraph_counts[caller.task] = max(self._subgraph_counts.get(caller.task, 0), number + 1)
-        return number - caller.subgraphs_before
+    def _skip_failed_subgraphs(self, task: str, config: object) -> int:
+        """Make a resumed task continue the subgraphs of its last retry. Return how many came before those."""
+        earlier = max((count for each, count in self._noted(RETRIED_NOTE) if each == task), default=0)
+        if first := skip_subgraphs(config, earlier):
+            self._note(RETRIED_NOTE, task, first)
+        return first
 
     def _unfinished(self, before: float) -> GraphRunError | None:
         return next(map(GraphRunError, self._records.unfinished(before)), None)
@@ -464,6 +470,9 @@ class Tasks(GraphCallbackHandler):
     def _note(self, kind: str, *value: object) -> None:
         if not self._notes.setdefault((kind, value), False):
             self._store_from_thread()
+
+    def _noted(self, kind: str) -> list[tuple[Any, ...]]:
+        return [value for each, value in self._notes.copy() if each == kind]
 
     def _digest(self, value: object) -> str:
         try:
@@ -510,7 +519,7 @@ class Tasks(GraphCallbackHandler):
         unknown = {node for each in nodes for node in each.routes} - {END, *(node_of(each.task) for each in nodes)}
         if unknown and error is None:  # the subgraph may have no checkpoints that show this
             attempt.unfinished.setdefault(attempt.task, UNKNOWN.format(", ".join(sorted(unknown))))
-        if last and isinstance(error, GraphDrained | None):
+        if last and isinstance(error, GraphDrained | GraphRecursionError | None):
             self._note(PASSED_NOTE, last[0].graph, last[0].superstep + 1)
         elif any(each.error is not None or each.run_id in self._runs for each in last):
             for each in last:
@@ -580,7 +589,7 @@ class Tasks(GraphCallbackHandler):
 
     async def _skipped(self, attempt: Attempt) -> AsyncIterator[str]:
         """Yield a reason for each node that a resumed subgraph did not run, and each input or answer that was lost."""
-        stopped = {value[1] for kind, value in self._notes.copy() if kind == STOPPED_NOTE and value[0] == attempt.task}
+        stopped = {digest for task, digest in self._noted(STOPPED_NOTE) if task == attempt.task}
         if attempt.inputs and stopped - set(attempt.inputs.values()):
             yield CHANGED_INPUT.format(node_of(attempt.task))
         for namespace, checkpoint_id in attempt.resumed:

@@ -1,13 +1,14 @@
 """A saga passes an interrupt or a breakpoint only with its own answer, and an answer counts once."""
 
 import asyncio
+from contextlib import suppress
 from unittest.mock import patch
 
 import grpc
 import pytest
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
-from langgraph.errors import GraphInterrupt
+from langgraph.errors import GraphInterrupt, GraphRecursionError
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
@@ -41,7 +42,7 @@ def beside_a_question(action):
     return builder.add_edge(START, "question").add_edge(START, "other").compile()
 
 
-@pytest.mark.parametrize("how", ["fallback", "gather", "handoff", "tool"])
+@pytest.mark.parametrize("how", ["gather", "handoff", "tool"])
 async def test_unanswered_interrupt_rolls_back_before_the_next_node(shop, how):
     leave, question = Command(graph=Command.PARENT, goto="n2"), shop.chain(asks, subgraph=True)
 
@@ -57,7 +58,6 @@ async def test_unanswered_interrupt_rolls_back_before_the_next_node(shop, how):
         await asyncio.gather(approve.ainvoke({}), return_exceptions=True)
 
     node = {
-        "fallback": RunnableLambda(asks).with_fallbacks([RunnableLambda(lambda _: None)]),
         "gather": gathers,
         "handoff": beside_a_question(lambda: leave),
         "tool": calls_tool,
@@ -304,10 +304,9 @@ async def test_repeated_answer_does_not_pass_the_breakpoint_after_its_question(s
     assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea"])
 
 
-@pytest.mark.parametrize("command", [Command(update={"notes": ["new"]}), YES], ids=["update", "answer"])
-async def test_new_command_does_not_pass_a_breakpoint_that_no_call_has_returned(shop, command):
-    graph = shop.chain(lambda _: None, buys("tea"), subgraph=command is YES, interrupt_before="*")
-    await shop.start(graph := shop.parallel(graph, asks) if command is YES else graph)
+async def test_new_update_does_not_pass_a_breakpoint_that_no_call_has_returned(shop):
+    command = Command(update={"notes": ["new"]})
+    await shop.start(graph := shop.chain(lambda _: None, buys("tea"), interrupt_before="*"))
     with patch.object(GraphSaga, "read", side_effect=ConnectionError), pytest.raises(ConnectionError):
         await shop.run(graph, None)
     with pytest.raises(GraphRunError, match="may have stopped at a breakpoint"):
@@ -350,3 +349,73 @@ async def test_update_is_not_lost_between_two_breakpoints_of_a_subgraph(shop):
     await shop.run(graph, Command(update={"notes": ["new"]}))
     run = await shop.run(graph, None)
     assert (run.status, "passed other input" in str(run.error)) == ("compensated", True)
+
+
+@pytest.mark.parametrize("option", ["interrupt_before", "interrupt_after"])
+@pytest.mark.parametrize("order", [(YES, YES, None), (None, YES)], ids=["answer_first", "none_first"])
+async def test_answer_does_not_pass_the_breakpoint_of_a_parallel_subgraph(shop, option, order):
+    subgraph = shop.chain(lambda _: None, subgraph=True, **{option: ["n0"]})
+
+    async def calls(state):
+        await subgraph.ainvoke(state)
+        await buy("tea")
+        if order[0] is None:
+            await asks(state)
+
+    await shop.start(graph := shop.parallel(calls, *[asks] * (order[0] is YES)))
+    for given in order[:-1]:
+        assert ((await shop.run(graph, given)).status, shop.log) == ("paused", ["tea"] * (given is None))
+    assert ((await shop.run(graph, order[-1])).status, shop.log) == ("committed", ["tea"])
+
+
+@pytest.mark.parametrize("given", [YES, None], ids=["answer", "none"])
+async def test_call_with_the_checkpoint_id_of_its_first_try_is_a_repeat(shop, given):
+    graph = shop.chain(*[asks if given else lambda _: None] * 2, interrupt_before=None if given else "*")
+    await shop.start(graph)
+    for status in ("paused", "committed"):
+        config = (await graph.aget_state(shop.config)).config
+        assert [(await shop.run(graph, given, config)).status for _ in range(2)] == [status] * 2
+        with pytest.raises(GraphRunError, match="time travel"):
+            await shop.run(graph, Command(resume=False), config)
+    config = (await graph.aget_state(shop.config)).config
+    assert [(await shop.start(graph, config=config, saga_id="t")).status for _ in range(2)] == ["paused"] * 2
+
+
+@pytest.mark.parametrize("how", ["retry", "fallback"])
+async def test_question_pauses_through_a_retry_or_a_fallback(shop, how):
+    subgraph = shop.chain(buys("tea"), asks, subgraph=True)
+    fallback = subgraph.with_fallbacks([RunnableLambda(buys("cup"))])
+    graph = shop.chain(subgraph.with_retry(wait_exponential_jitter=False) if how == "retry" else fallback)
+    assert [each.value for each in (await shop.start(graph)).interrupts] == ["approve?"]
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
+
+
+@pytest.mark.parametrize("checkpointer", [None, True])
+async def test_resume_continues_the_subgraphs_of_the_last_retry(shop, checkpointer):
+    async def orders(state):
+        await buy(state["notes"][-1])
+
+    subgraph, errors = shop.chain(asks, orders, checkpointer=checkpointer), [ConnectionError()]
+
+    async def calls_twice(state):
+        await subgraph.ainvoke({"notes": ["tea"]})
+        if errors:
+            raise errors.pop()
+        await subgraph.ainvoke({"notes": ["cup"]})
+
+    retry = RetryPolicy(initial_interval=0.01, jitter=False)
+    await shop.start(graph := shop.chain(calls_twice, node_options={"retry_policy": retry}))
+    assert [(await shop.run(graph, YES)).status for _ in range(2)] == ["paused", "committed"]
+    assert shop.log == ["tea", "cup"]
+
+
+async def test_subgraph_at_its_recursion_limit_is_not_taken_for_a_breakpoint(shop):
+    subgraph = shop.chain(lambda _: Command(goto="n0"), subgraph=True)
+
+    async def gives_up(state):
+        with suppress(GraphRecursionError):
+            await subgraph.ainvoke(state, {"recursion_limit": 2})
+        await asks(state)
+
+    await shop.start(graph := shop.chain(gives_up))
+    assert (await shop.run(graph, YES)).status == "committed"
