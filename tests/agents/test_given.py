@@ -427,15 +427,6 @@ async def test_value_from_an_awaited_task_replaces_the_default_of_its_node(chat)
     assert (await finish(chat, Workflow(name="shop", edges=[("START", drive)])), effects) == (COMMITTED, ["ship x"])
 
 
-@pytest.mark.parametrize("key", ["item", "customer"])
-@rehearsed
-async def test_saga_rolls_back_if_its_instruction_has_the_item_of_a_concurrent_run(chat, key):
-    sequence = chat.sequence(agent("planner", instruction=f"Buy {{{key}}}."), step("ship"))
-    await finish(chat, gathering(sequence, lambda state, item: state.update({"item": item})))
-    assert sorted(effects) == ["ship x", "ship y"][key == "item" :]
-    assert any("ADK fills instructions" in each for each in chat.values("saga_reason")) == (key == "item")
-
-
 @pytest.mark.parametrize("is_node", [False, True])
 @pytest.mark.parametrize("how", ["in place", "copy", "content only"])
 @rehearsed

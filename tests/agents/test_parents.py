@@ -123,7 +123,8 @@ async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, 
     else:
         reasons = list(filter(None, chat.values("saga_reason")))
     if reasons:
-        assert (loop, "another value" in reasons[0]) == (by_database, True)
+        assert "another value" in reasons[0]
+        assert loop is by_database or (resume == "rerun" and loop in READS)
     elif resume == "rerun" and loop in READS and effects != SHIPPED:  # It has declared that it starts from the top.
         assert (status in ("unproven", "running"), effects) == (True, SHIPPED[:2])
     else:

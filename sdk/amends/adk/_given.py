@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from amends.adk._assignments import Assignment, take_assignments
-from amends.adk._history import GIVEN, is_parallel, is_within
+from amends.adk._history import GIVEN, is_parallel, is_within, writes
 from amends.adk._inputs import value_digest
 from amends.adk._outputs import UnknownValueError
 from amends.adk._reruns import ADVICE
@@ -69,10 +69,23 @@ def node_of(ctx: InvocationContext) -> Context | None:
     return node if is_own else None
 
 
-def _pending_above(node: Context) -> dict[str, Any]:
+def nodes_above(ctx: InvocationContext) -> list[Context]:
+    """Return the nodes and tools above a sequence that is itself a node, innermost first."""
+    found, node = list["Context"](), node_of(ctx)
+    while node and (node := node.parent_ctx):
+        found.append(node)
+    return found
+
+
+def shown_results(ctx: InvocationContext) -> list[dict[str, Any]]:
+    """Return the results of ended sagas that this call of the runner has put back into the state."""
+    return cast("list[dict[str, Any]]", ctx.agent_states.setdefault("amends:given", {}).setdefault("shown", []))
+
+
+def _pending_above(node: Context, parents: list[Context]) -> dict[str, Any]:
     """Return what the nodes and tools above a node have set. A parallel node may have replaced it in the session."""
-    pending, parent = dict[str, Any](), node.parent_ctx
-    while parent is not None:
+    pending = dict[str, Any]()
+    for parent in parents:
         for key, value in parent.actions.state_delta.items():
             last = _last_change(node.session.events, key)
             is_replaced = (  # by a node that this parent has run since
@@ -84,7 +97,6 @@ def _pending_above(node: Context) -> dict[str, Any]:
             )
             if not is_replaced:
                 pending.setdefault(key, value)
-        parent = parent.parent_ctx
     return pending
 
 
@@ -99,7 +111,7 @@ class Given:
 
     def __init__(self, ctx: InvocationContext) -> None:
         self._ctx, self._found = ctx, dict(ctx.session.state)
-        self._pending = _pending_above(node) if (node := node_of(ctx)) else {}
+        self._pending = _pending_above(node, nodes_above(ctx)) if (node := node_of(ctx)) else {}
         self._call = next((each for each in _calls(node) if each.node is node), None) if node else None
         self._values = {**self._found, **self._of_own_branch(), **self._pending}
         self.assignments: dict[str, Assignment] = take_assignments(self._values)
@@ -239,21 +251,23 @@ class Given:
                     "assign the key in the task that calls run_node",
                 )
 
-    def check_shown(self, key: str) -> None:
-        """Raise `UnknownValueError` unless the session has the value that a node or a tool has set for this saga."""
-        self.check_own(key)
-        value = self._ctx.session.state.get(key)
-        is_foreign = self.is_outside(key, value) or (key in self._found and self._found[key] is value)
-        if is_foreign and value_digest(value) != self.digests.get(key):
-            raise UnknownValueError(
-                key,
-                "a concurrent run has replaced it in the session, from which ADK fills instructions: "
-                "give the model its item as node_input",
-            )
+    def own_value(self, key: str, events: list[Event]) -> object:
+        """Return the session's value, unless another run has replaced that of the saga with these events."""
+        value, own = self._ctx.session.state.get(key), _last_change(events, key)
+        if own is None and not any(writes(each, key) for each in events) and self.is_pending(events[0], key):
+            self.check_own(key)
+            is_foreign = self.is_outside(key, value) or (key in self._found and self._found[key] is value)
+            return self._values.get(key) if is_foreign else value
+        last = _last_change(self._ctx.session.events, key)
+        if own and last and (self.is_outside(key, value) or (last is not own and _holds(last, key, value))):
+            return own.actions.state_delta[key]
+        return value
 
     def is_outside(self, key: str, value: object) -> bool:
         """Return whether the session has a value only because code outside the sequence has assigned it."""
         if any(each.has_unstored(key, value) for each in (self, *self._later)):
+            return True
+        if any(key in each and each[key] is value for each in shown_results(self._ctx)):
             return True
         events = (each for each in self._ctx.session.events if each.invocation_id == self._ctx.invocation_id)
         # A parallel sequence restores its own values when it resumes.

@@ -221,6 +221,8 @@ class Record:
     start: Event
     decision: Event | None = None
     """The event that first reported the outcome."""
+    report: Event | None = None
+    """The event that last reported it."""
     ended: bool = False
 
     @property
@@ -245,7 +247,7 @@ def records(events: Iterable[Event], author: str) -> list[Record]:
         # Earlier releases did not repeat the id beside the outcome.
         record = found.get(delta.get("saga_id", "")) or latest.get(place)
         if record is not None and delta.get("saga_status", RUNNING) != RUNNING:
-            record.decision = record.decision or event
+            record.decision, record.report = record.decision or event, event
             record.ended = event.actions.agent_state is None and CONTINUES not in metadata
         for saga_id in found.keys() & set(metadata.get(CLOSED, ())):
             found[saga_id].ended = True

@@ -7,12 +7,12 @@ generated or changed a value since. A wrong guess skips an item or pays twice, s
 from __future__ import annotations
 
 import re
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from typing import TYPE_CHECKING, cast
 
 from google.adk.agents.llm_agent import LlmAgent
 
-from amends.adk._history import READ, USER, descendants, text_of, writes
+from amends.adk._history import READ, USER, descendants, is_parallel, text_of, writes
 from amends.adk._inputs import TEXT, value_digest, value_text
 from amends.adk._reruns import ADVICE
 from amends.adk._state import instruction_keys
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 _GENERATED = re.compile(r"[\d.]*\d[:.]\d[\d:.]*|\d{3,}|(?=[a-f-]*\d)[\da-f-]{6,}", re.IGNORECASE)
 """A time, a fraction, a long number or a hexadecimal id."""
+_SURELY_GENERATED = re.compile(r"[\da-f-]{32,}|(?=[a-f]*\d)[\da-f]{8,}(\.\d+)?|\d+:\d[\d:.+]*|\d+\.\d{3,}")
+"""The same, without what may be a price or the number of an article or an order."""
+_SAME_ITEMS = "give the same items again, or yield an agent_state after each saga and continue from it"
 
 
 class NextItem:
@@ -64,7 +67,7 @@ class NextItem:
     def is_due(self) -> bool:
         """Return whether the callers have gone on to a new item."""
         keys = {key for key in self._changed if self._is_from_callers(key)}
-        if not (keys and self._saga.ended and self._sagas[-1].ended):
+        if not (keys and self._saga.ended and self._sagas[-1].ended) or self._has_unused_answer():
             return False
         if any(self._is_stable(key) for key in keys):
             return True
@@ -78,24 +81,25 @@ class NextItem:
     def is_unclear(self) -> bool:
         """Return whether the callers have changed a value that the saga has used, in any run."""
         written = {key for each in self._outside if each.author in self._callers for key in each.actions.state_delta}
-        return self._saga.ended and any(self._given.has_changed(self._saga.start, key) for key in self._used & written)
+        keys = self._used & written if self._saga.ended else filter(self._is_from_callers, self._changed)
+        return any(self._given.has_changed(self._saga.start, key) for key in keys)
 
     def replaced(self) -> set[str]:
         """Return the keys in which an open saga may have been given another item. It must not use them."""
-        if self._saga.ended or self._is_declared:
+        if self._saga.ended:
             return set()
+        generated = _GENERATED if self._is_declared else _SURELY_GENERATED
         keys = {key for key in self._given.digests if self._has_changed(key)} | self._changed
-        return {key for key in keys if self._is_from_callers(key) and self._is_new(key)}
+        return {key for key in keys if self._is_from_callers(key) and self._is_new(key, generated)}
 
     def refusal(self) -> str:
         """Return why the sequence can neither pass nor continue the saga, or ""."""
-        keys, advice = self._changed, ADVICE
+        keys, advice = self._changed, _SAME_ITEMS if self._is_declared else ADVICE
         if not self._saga.ended:
             keys = keys & self.replaced()
         elif self._is_declared:
             given = (key for key in keys if key == TEXT or not self._last(key, self._since) or self._has_given(key))
             keys = {key for key in given if self._is_from_callers(key) and self._is_new(key)}
-            advice = "give the same items again, or yield an agent_state after each saga and continue from it"
         names = ", ".join("its text" if key == TEXT else repr(key) for key in sorted(keys))
         return names and (
             f"the agent above {self._sequence.name} started again with another value of {names} than saga "
@@ -111,6 +115,15 @@ class NextItem:
             return not is_credential and self._given.is_unstored(self._saga.start, key)
         last = self._last(key, self._since)
         return last is not None and (last.author in self._callers or self._has_given(key))
+
+    def _has_unused_answer(self) -> bool:
+        """Return whether an agent after the last saga has paused, and the callers have not yet returned to it."""
+        events = [each for each in self._later if not is_parallel(each.branch, self._saga.start.branch)]
+        for number, question in enumerate(events):
+            resumed = dropwhile(lambda each: each.author != USER, events[number:])
+            if question.long_running_tool_ids and all(each.author != question.author for each in resumed):
+                return True
+        return False
 
     def _is_given_in(self, key: str, events: list[Event]) -> bool:
         return bool(self._text(events) if key == TEXT else self._last(key, events) or not self._given.is_stored(key))
@@ -144,12 +157,12 @@ class NextItem:
             return count > 0 and abs(count - size) == 1 and (count < size or key not in self._changed)
         return type(value) is int and value == len(self._sagas)
 
-    def _is_new(self, key: str) -> bool:
+    def _is_new(self, key: str, generated: re.Pattern[str] = _GENERATED) -> bool:
         """Return whether a value differs from the saga's in more than a time or an id."""
         new, old = value_text(self._now(key)), self._value(key, self._before)
         if key != TEXT and self._given.is_unstored(self._saga.start, key):  # Only its digest is known.
-            return not _GENERATED.search(new)
-        return _GENERATED.sub("", new) != _GENERATED.sub("", value_text(old))
+            return not generated.search(new)
+        return generated.sub("", new) != generated.sub("", value_text(old))
 
     def _now(self, key: str) -> object:
         return self._text(self._since) if key == TEXT else self._given.value(key)

@@ -8,11 +8,15 @@ from functools import cached_property
 from itertools import dropwhile, takewhile
 from typing import TYPE_CHECKING, Any, cast
 
+from google.adk.agents.base_agent import BaseAgent
+from google.adk.workflow import Workflow
+
 from amends._client.effect import CLEANUP_TIMEOUT_S
-from amends.adk._given import Given, node_of
+from amends.adk._given import Given, node_of, nodes_above
 from amends.adk._groups import Groups
 from amends.adk._history import (
     GIVEN,
+    READ,
     STATE_KEYS,
     USER,
     History,
@@ -31,13 +35,13 @@ from amends.adk._reruns import ADVICE
 from amends.adk._restarts import is_custom
 from amends.adk._resume import stored_events
 from amends.adk._run import call_event
-from amends.adk._state import output_keys
+from amends.adk._state import instruction_keys, output_keys
 from amends.adk._steps import digest, slug
+from amends.errors import AmendsError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
@@ -99,7 +103,7 @@ class Place:
         self._sequence, self._ctx, self._given, self.doubt, self.refusal = sequence, ctx, given, "", ""
         nodes = [each.partition("@")[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
         self._node = next((each for each in (sequence, *ancestors(sequence)) if [each.name] == nodes[-1:]), None)
-        self.is_node = self._node is sequence
+        self.is_node, self._position = self._node is sequence, set[str]()
         tool = tool_above(node_of(ctx))
         self.is_called = tool is not None and (ctx.branch or "").endswith(f"@{tool.function_call_id}")
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
@@ -116,6 +120,31 @@ class Place:
     def has_parent(self) -> bool:
         """Whether another agent reads the sequence's events, and starts its next sub-agent unless they pause it."""
         return not self.is_node and self._sequence.parent_agent is not None
+
+    @property
+    def has_caller(self) -> bool:
+        """Whether the user's own code has started the sequence, and so can catch its exception."""
+        return self.is_called or bool(self._calling_path()) or bool(self._callers())
+
+    def _calling_path(self) -> str:
+        """Return the path of the node whose code has started the sequence with `run_node`, or ""."""
+        parent = next(iter(nodes_above(self._ctx)), None)
+        return parent.node_path if parent and not isinstance(parent.node, Workflow | BaseAgent | None) else ""
+
+    def check_retry(self) -> None:
+        """Raise `AmendsError` if the retry of a node above asks for a saga that a failed attempt has committed."""
+        for path in (each.node_path for each in nodes_above(self._ctx) if each.attempt_count > 1 and not self.records):
+            events = self._invocation()
+            errors = (number for number, each in enumerate(events) if each.error_code and each.node_info.path == path)
+            for record in records(events[: max(errors, default=0)], self._sequence.name):
+                read = (record.decision.custom_metadata or {}).get(READ, ()) if record.decision else ()
+                used = instruction_keys(self._sequence.sub_agents).union(read) - self._own_keys()
+                is_equal = not any(self.given.has_changed(record.start, key) for key in used)
+                if is_equal and record.is_committed and is_within(record.start.node_info.path, path, "/"):
+                    raise AmendsError(
+                        f"the retry of node {path} would repeat saga {record.saga_id}, which has committed: "
+                        "move the code that fails to a node of its own"
+                    )
 
     def reloaded(self, ctx: InvocationContext) -> Place:
         """Return the same entry into the sequence, after the session was read again."""
@@ -199,12 +228,21 @@ class Place:
                     self.refusal, self.given.replaced = self.refusal or item.refusal(), item.replaced()
                     is_guess |= item.is_unclear()
             entries["is_guess"] = entries.get("is_guess", is_guess)
+            entries["position"] = self._position
+        elif self._has_stood_still(entries.get("position", set()), found):
+            self.refusal = f"the agent above {self._sequence.name} may have started again from the top: {ADVICE}"
+            return found[-1]
         entries.update(count=chosen + 1, turns=turns)
         if entries.get("is_guess"):
             self.doubt = (
                 f"the agent above {self._sequence.name} started again, and its input does not show which saga it means"
             )
         return found[chosen] if chosen < len(found) else None
+
+    def _has_stood_still(self, keys: set[str], found: list[Record]) -> bool:
+        """Return whether the keys that were taken for a loop's position still have the values of an earlier saga."""
+        began: list[dict[str, str]] = [_given(each).get("digests", {}) for each in found]
+        return bool(keys) and any(all(each.get(key) == self.given.digests.get(key) for key in keys) for each in began)
 
     def _invocation(self) -> list[Event]:
         return [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
@@ -242,12 +280,13 @@ class Place:
                 return len(left), stable.isdisjoint(again)
         differs = left[best].ended and bool(changed)
         is_ahead = recent is not None and left[best].ended and not is_declared and self._has_advanced(began[best])
+        kept = now.keys() - fresh - self._own_keys()
+        moved = {key for key in kept if began[best].get(key) != now[key] == began[-1].get(key)}
+        if moved and scores[-1] == scores[best] and not last.ended and not is_declared:
+            self._position = moved
+            return len(left) - 1, True  # The state may hold the position of a loop that continues midway.
         if scores[best] > min(scores):
             return best, is_ahead or (best > 0 and differs)
-        kept = now.keys() - fresh - self._own_keys()
-        has_moved = any(began[0].get(key) != now[key] == began[-1].get(key) for key in kept)
-        if has_moved and not last.ended and not is_declared:
-            return len(left) - 1, True  # The state may hold the position of a loop that continues midway.
         may_have_moved = bool(left[0].ended and began[0] and fresh and not scores[0])
         is_unclear = len(left) > 1 or may_have_moved or bool(changed - set(_given(left[0]).get("unstored", ())))
         return 0, differs or is_ahead or may_have_skipped or (is_unclear and not is_declared)
@@ -384,11 +423,21 @@ class Place:
             return False
         if self.is_node:
             decision = last.decision.id
-            later = dropwhile(lambda each: each.id != decision, self._active)
+            later = [*dropwhile(lambda each: each.id != decision, self._active)]
             is_woken = any(each.author == USER and each.get_function_responses() for each in later)
-            return bool(self._path) and not (last.is_committed or is_woken)
+            return bool(self._path) and not (last.is_committed or is_woken or self._is_caught(later))
         parts = (self._ctx.user_content.parts or []) if self._ctx.user_content else []
         return not any(each.function_response for each in parts)
+
+    def _is_caught(self, later: list[Event]) -> bool:
+        """Return whether the calling node went on after a rollback. ADK runs a failed node again on each resume."""
+        node, caller = node_of(self._ctx), self._calling_path()
+        if not (node and caller) or any(each.attempt_count > 1 for each in (node, *nodes_above(self._ctx))):
+            return False
+        paths = (each.node_info.path for each in later if each.invocation_id == self._ctx.invocation_id)
+        return any(
+            each != caller and is_within(each, caller, "/") and not is_within(each, self._path, "/") for each in paths
+        )
 
     def _finds(self, name: str) -> bool:
         return self._sequence.find_agent(name) is not None

@@ -59,6 +59,7 @@ from amends.adk._own_steps import (
 from amends.adk._place import Place, on_call_branch, tool_above
 from amends.adk._reruns import ADVICE
 from amends.adk._restarts import is_custom
+from amends.adk._results import RESULT_KEYS, results_in, show_results, watch_nodes
 from amends.adk._resume import load_invocation, reload_session
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
@@ -84,7 +85,6 @@ log = logging.getLogger("amends.adk")
 Outcome = Committed[None] | Compensated | CompensationFailed
 STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
 
-_RESULT_KEYS = ("saga_id", "saga_status", "saga_reason", "saga_unproven")
 _RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
 """How the step of a `saga_tool` ends in earlier releases."""
 
@@ -140,6 +140,7 @@ class SagaSequence(BaseAgent):
         """Adopt the agents that follow the outcome, and check the stages."""
         super().model_post_init(context)
         watch_assignments()
+        watch_nodes()
         for agent in (*self.after_commit, *self.after_rollback):
             if agent.parent_agent is not None:
                 raise DefinitionError(f"agent {agent.name} already has the parent {agent.parent_agent.name}")
@@ -244,6 +245,7 @@ class SagaSequence(BaseAgent):
                 yield event
             await self._raise_again(place, record)
             return
+        place.check_retry()
         ctx = ctx.model_copy(update={"branch": record.start.branch}) if record else ctx
         async with self._connect() as client:
             for saga_id in place.rewound():
@@ -283,19 +285,16 @@ class SagaSequence(BaseAgent):
         raise AmendsError(place.refusal)
 
     async def _raise_again(self, place: Place, record: Record) -> None:
-        """Repeat the exception of an ended saga, so that a replayed tool takes the same path as before."""
-        if place.is_called and self.reraise and not record.is_committed:
+        """Repeat the exception of an ended saga, so that restarted code takes the same path as before."""
+        if place.has_caller and self.reraise and not record.is_committed:
             async with self._connect() as client:
                 raise rollback_error(cast("Compensated", await client.handle(slug(self.name), record.saga_id).wait()))
 
     def _pass(self, ctx: InvocationContext, place: Place, record: Record) -> Event | None:
         """Show a restarted parent the results of a saga that has ended. Return an event if it may mean a new one."""
-        if len(place.records) > 1 or place.is_called:
-            keys = {*_RESULT_KEYS, *output_keys([*self.sub_agents, *self.after_commit, *self.after_rollback])}
-            later = place.records[place.records.index(record) + 1 :]
-            ends = {each.start.id for each in later}
-            for event in takewhile(lambda each: each.id not in ends, place.history(record.start).events()):
-                ctx.session.state.update({key: each for key, each in event.actions.state_delta.items() if key in keys})
+        if (last := record.report) and (place.is_called or ctx.session.state.get("saga_id") != record.saga_id):
+            earlier = takewhile(lambda each: each.id != last.id, place.history(record.start).events())
+            show_results(ctx, self.name, results_in(self, [*earlier, last]))
         if place.doubt:
             log.warning("saga %s rests on an assumption: %s: %s", record.saga_id, place.doubt, ADVICE)
         is_due = place.doubt and place.records[-1].ended  # Otherwise the open saga reports the doubt.
@@ -517,6 +516,8 @@ class SagaSequence(BaseAgent):
         last.custom_metadata = {**(last.custom_metadata or {}), READ: sorted(run.read)}
         last.content, last.actions.route = content, status if place.is_node and not raises else None
         yield last
+        own = run.whole.events()
+        show_results(ctx, self.name, {key: run.given.own_value(key, own) for key in results_in(self, own)})
         if raises and not isinstance(outcome, Committed):
             if error and isinstance(outcome, CompensationFailed) and not hasattr(error, "__notes__"):
                 error.add_note(str(rollback_error(outcome)))
@@ -623,7 +624,7 @@ def _is_agent_tool(run: Run, call: ToolCall) -> bool:
 
 def _restore_state(run: Run) -> dict[str, Any]:
     """Put back this run's inputs, outputs and status, if another invocation has replaced them during a pause."""
-    keys = {*_RESULT_KEYS, *output_keys([*run.sequence.sub_agents, *run.agents])}
+    keys = {*RESULT_KEYS, *output_keys([*run.sequence.sub_agents, *run.agents])}
     own: dict[str, Any] = {}
     before = takewhile(lambda each: each.id != run.whole.first.id, run.whole.invocation())
     for key in {key for each in before if each.author == USER for key in each.actions.state_delta if ":" not in key}:

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.llm_agent import LlmAgent
+from google.adk.agents.readonly_context import ReadonlyContext
 from google.adk.tools.agent_tool import AgentTool
+from google.adk.utils.instructions_utils import inject_session_state
 from pydantic import PydanticUserError, TypeAdapter
 
 from amends.adk._arguments import without_fence
@@ -39,6 +41,7 @@ from amends.errors import AmendsError, DefinitionError
 if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
+    from google.adk.models.llm_request import LlmRequest
     from google.protobuf.message import Message
 
     from amends.adk._run import Run
@@ -71,11 +74,27 @@ def _placeholders(agent: object) -> list[str]:
     return _PLACEHOLDER.findall(instruction) if isinstance(instruction, str) else []
 
 
-def check_instruction(run: Run, agent: BaseAgent) -> None:
-    """Raise `UnknownValueError` if ADK has filled an instruction with the item of another saga."""
-    for key in _placeholders(agent):
-        if run.given.is_pending(run.whole.first, key) and _last_write(run.whole.events(), key) is None:
-            run.given.check_shown(key)
+async def correct_instruction(run: Run, agent: BaseAgent, ctx: InvocationContext, request: LlmRequest) -> None:
+    """Give an instruction this saga's values. ADK fills it from the session, which concurrent sagas share.
+
+    Raises:
+        UnknownValueError: It may have another saga's value, and cannot be corrected.
+    """
+    state, events = dict(ctx.session.state), run.whole.events()
+    own = {key: run.given.own_value(key, events) for key in _placeholders(agent) if key in state and events}
+    if not (keys := [key for key, value in own.items() if str(value) != str(state[key])]):
+        return
+    views = (
+        ctx.model_copy(update={"session": ctx.session.model_copy(update={"state": each})})
+        for each in (state, state | own)
+    )
+    wrong, right = [
+        await inject_session_state(getattr(agent, "instruction", ""), ReadonlyContext(each)) for each in views
+    ]
+    text = str(cast("Any", request.config).system_instruction)
+    if not (found := [each for each in (wrong, right) if each in text]):
+        raise UnknownValueError(keys[0], "a concurrent run has replaced it in the session: give each run its own key")
+    request.config.system_instruction = text.replace(max(found, key=len), right, 1)
 
 
 def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:

@@ -57,7 +57,7 @@ from amends.adk._resume import (
     progress_in,
 )
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
-from amends.adk._state import check_instruction
+from amends.adk._state import correct_instruction
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
 from amends.adk._turns import (
@@ -142,18 +142,18 @@ class Watcher(BasePlugin):
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
-            if (turn := run.turn_of(callback_context)) and (open_turns(run) or run.is_decided):
+            if (turn := run.turn_of(callback_context)) and callback_context.session is run.ctx.session:
+                try:
+                    await correct_instruction(run, turn.agent, callback_context.get_invocation_context(), llm_request)
+                except UnknownValueError as error:
+                    await run.fail(f"the instruction of {turn.agent.name} is wrong: {error}")
+            if turn and (open_turns(run) or run.is_decided):
                 turn.request, turn.texts = llm_request, texts_in(llm_request)
                 turn.prompt = None if turn.worked else turn.texts
             if turn and not _is_direct(run, callback_context):
                 turn.stored_before = _count_stored(turn)
             _note_work(run, callback_context)
             model_called()
-            try:
-                if turn and callback_context.session is run.ctx.session:
-                    check_instruction(run, turn.agent)
-            except UnknownValueError as error:
-                await run.fail(f"the instruction of {callback_context.agent_name} is wrong: {error}")
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
         """Note a partial response here too, because the session does not keep a sub-agent's partial events."""
