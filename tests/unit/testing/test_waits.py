@@ -16,6 +16,7 @@ import pytest
 
 from amends import Committed, Saga, Service, current_step
 from amends.testing import FaultMatrix, NoFault, Rehearsal, StuckError, run
+from amends.testing._runtime.stacks import WATCHDOG
 from tests.unit.testing.waits import IN_LOOP, REAL, background
 
 
@@ -133,6 +134,26 @@ def test_busy_thread_keeps_the_clock_paused_beside_a_sleep():
         return sleeping.done()
 
     assert not run(main)
+
+
+def test_clock_waits_for_a_woken_thread_that_still_looks_asleep(monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.pacing.WAKING_S", 20)
+
+    @asynccontextmanager
+    async def late_worker():
+        async def wait():
+            done = loop.create_future()
+            # No observation includes a thread of this name.
+            waking = threading.Timer(0.1, loop.call_soon_threadsafe, [done.set_result, None])
+            waking.name = WATCHDOG
+            waking.start()
+            await done
+
+        loop = asyncio.get_running_loop()
+        await asyncio.to_thread(int)
+        yield wait
+
+    assert sell(late_worker) == 0
 
 
 @pytest.mark.slow

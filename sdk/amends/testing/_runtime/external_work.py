@@ -80,6 +80,11 @@ class Threads:
         self._settled: dict[threading.Thread, object] = {}
         self._are_idle = False
 
+    @property
+    def has_workers(self) -> bool:
+        """Whether a thread has been seen to wait for a job."""
+        return any(each.is_alive() for each in self._workers)
+
     def observe(self, activity: Activity, is_awaited: Callable[[], bool]) -> None:
         """Add the threads to `activity`.
 

@@ -47,6 +47,9 @@ LONGEST_PACED_S = 10.0
 SETTLE_S = 0.005
 """The first seconds of a wait for a listener pass in real time."""
 
+WAKING_S = 0.05
+"""Real seconds that a thread gets to start a handler's job. A busy kernel reports a woken thread as asleep at first."""
+
 FREE_SLEEPS = 4
 """A handler that sleeps more often is polling."""
 
@@ -161,6 +164,8 @@ class Pacer:
         self._mute: set[Hashable] = set()
         self._held: dict[asyncio.Future[Any], set[Hashable] | None] = {}
         self._held_calls: dict[asyncio.Future[Any], Call | None] = {}
+        self._handed_over: dict[asyncio.Future[Any], float] = {}
+        """The handlers' futures that a thread may complete, with the real time of their creation."""
         self._has_served = False
         self._is_quiet = False
 
@@ -180,6 +185,9 @@ class Pacer:
         call = self._caller(task)
         if self._is_quiet:
             self._is_quiet = (creator in _PRIMITIVES or creator.startswith(_OWN_PACKAGES)) and self._is_routine(task)
+        is_own_wait = is_held or creator in _PRIMITIVES or creator.startswith("amends.testing.")
+        if call not in (None, self.main) and not is_own_wait:
+            self._handed_over[future] = time.monotonic()
         if is_held:
             self._held[future], self._held_calls[future] = None, call
         elif call is not None and call.task is task:
@@ -330,6 +338,12 @@ class Pacer:
 
     def real_s_before(self, when_s: float) -> float:
         """Return the real seconds that must pass before the clock moves, while no work is pending."""
+        since_s = time.monotonic() - WAKING_S
+        self._handed_over = {
+            each: at_s for each, at_s in self._handed_over.items() if at_s > since_s and not each.done()
+        }
+        if self._handed_over and self.calls and self._threads.has_workers:
+            return max(self._handed_over.values()) - since_s
         if not (self.calls or self.activity.listeners):
             return 0.0
         paced = list(self._paced(when_s))
