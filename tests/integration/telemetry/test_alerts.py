@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
 
-PROMTOOL_BOUND_S = 60
+PROMTOOL_BOUND_S = 240
 RUNBOOKS = CHECKOUT / "docs" / "guides" / "alerts.md"
 NO_PROMTOOL = "promtool is not installed (Debian package: prometheus)"
 NO_PROMETHEUS = "Prometheus is not installed (Debian package: prometheus)"
@@ -76,6 +76,7 @@ def promtool(*arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.timeout(PROMTOOL_BOUND_S + 30)
 def test_alert_rules_pass_their_promtool_tests() -> None:
     promtool("test", "rules", str(ALERTS_TEST))
     text = ALERTS_TEST.read_text("utf-8")

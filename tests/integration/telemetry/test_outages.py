@@ -74,14 +74,17 @@ class Node:
 
         self.tasks.append(asyncio.create_task(loop()))
 
-    async def alerts(self, once, **labels):
-        """Wait until a series is positive, and return the alerts that fire if the situation lasts."""
+    async def positive(self, metric, **labels):
         async with asyncio.timeout(30):
             while not any(
-                name == f"amends_{once}" and labels.items() <= pairs and amount > 0
+                name == f"amends_{metric}" and labels.items() <= pairs and amount > 0
                 for (name, pairs), amount in (await scrape(self.port)).items()
             ):
                 await pause()
+
+    async def alerts(self, once, **labels):
+        """Wait until a series is positive, and return the alerts that fire if the situation lasts."""
+        await self.positive(once, **labels)
         return await fired(self.folder, await observe(self.port)) - {"AmendsLedgerSlow"}
 
 
@@ -200,6 +203,7 @@ async def test_forgotten_hold(tmp_path, scope, target, alert):
             request = PlaceHoldRequest(scope=Hold.Scope.Value(f"SCOPE_{scope.upper()}"), target=target, reason="work")
             await OperatorServiceStub(node.coordinator.channel).PlaceHold(request)
         await node.start()
+        await node.positive("hold_oldest_age_seconds", scope=scope)  # A slow ledger delays the next measurement.
         assert await node.alerts("call_duration_seconds_count", outcome="not_sent") == {alert}
 
 
