@@ -5,6 +5,7 @@ A question's key has the place of its task, a digest of its value and tool call,
 
 from __future__ import annotations
 
+from copy import deepcopy
 from threading import Lock
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -71,11 +72,11 @@ class Questions:
             self._note(ACCEPTED_NOTE, slot)
 
     def deliver(self, key: str) -> object:
-        """Return the answer to a question, or None."""
+        """Return the answer to a question, or None. It is a copy, because the node may change it and be retried."""
         if key in self._answers and key not in self._delivered:
             self._delivered.add(key)
             self._note(DELIVERED_NOTE, key)
-        return self._answers.get(key)
+        return deepcopy(self._answers.get(key))
 
     def ask(self, task: str, key: str, position: int) -> int:
         """Return a question's number in its task. Each has its own, so that an interrupt id names one question."""
@@ -88,17 +89,15 @@ class Questions:
 
     def unused(self, *prefixes: str) -> list[object]:
         """Return the answers that no question has got and no other answer replaces, among the keys with a prefix."""
-        delivered = self._answers.keys() & self._delivered.copy()
+        delivered = {key for key in self._answers.keys() & self._delivered.copy() if key.startswith(prefixes)}
         keys = (key for key in self._answers if key.startswith(prefixes) and key not in delivered)
         return [self._answers[key] for key in keys if not any(self._replaces(each, key) for each in delivered)]
 
     def _replaces(self, key: str, other: str) -> bool:
         """Whether the answer to a question also settles another version of it, or a repeat of it in a retry."""
         (place, digest, _), (other_place, other_digest, _) = key.rsplit(" ", 2), other.rsplit(" ", 2)
-        if place != other_place:
-            return False
         first, other_first = self._first[key], self._first[other]
-        is_version = first.position == other_first.position
+        is_version = (place, first.position) == (other_place, other_first.position)
         if is_version and first.order > other_first.order:
             return True
         return (is_version or digest == other_digest) and self._answers[key] == self._answers[other]

@@ -13,7 +13,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode
-from langgraph.types import Command, Send, interrupt
+from langgraph.types import Command, RetryPolicy, Send, interrupt
 from pydantic import BaseModel, PlainSerializer
 
 from amends.langgraph import GraphRunError
@@ -73,6 +73,20 @@ async def test_refusal_that_a_restarted_node_does_not_ask_for_rolls_back(shop, n
     await shop.start(graph := shop.chain(asks_once, buys("tea")))
     run = await shop.run(graph, Command(resume=False))
     assert (run.status, "n0 restarted and did not ask again" in str(run.error), shop.log) == ("compensated", True, [])
+
+
+async def test_retried_node_gets_the_answer_as_it_was_given(shop):
+    errors = [ConnectionError()]
+
+    async def flaky(state):
+        item = interrupt("items?").pop()
+        if errors:
+            raise errors.pop()
+        await buy(item)
+
+    retry = RetryPolicy(initial_interval=0.01, jitter=False)
+    await shop.start(graph := shop.chain(flaky, node_options={"retry_policy": retry}))
+    assert ((await shop.run(graph, Command(resume=["cup", "tea"]))).status, shop.log) == ("committed", ["tea"])
 
 
 class NonceCipher:
@@ -145,7 +159,8 @@ async def test_answer_of_another_class_is_a_different_answer(shop):
 
 
 @pytest.mark.parametrize(("second", "status"), [("yes", "committed"), ("no", "compensated")])
-async def test_question_that_a_retry_repeats_needs_an_equal_answer(shop, second, status):
+@pytest.mark.parametrize("nested", [False, True])
+async def test_question_that_a_retry_repeats_needs_an_equal_answer(shop, second, status, nested):
     errors = [ConnectionError()]
 
     async def flaky(state):
@@ -153,7 +168,8 @@ async def test_question_that_a_retry_repeats_needs_an_equal_answer(shop, second,
         if errors:
             raise errors.pop()
 
-    node = RunnableLambda(flaky).with_retry(retry_if_exception_type=(ConnectionError,), wait_exponential_jitter=False)
+    node = shop.chain(flaky, subgraph=True) if nested else RunnableLambda(flaky)
+    node = node.with_retry(retry_if_exception_type=(ConnectionError,), wait_exponential_jitter=False)
     await shop.start(graph := shop.chain(node))
     await shop.run(graph, Command(resume="yes"))
     assert (await shop.run(graph, Command(resume=second))).status == status
