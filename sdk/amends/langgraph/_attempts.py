@@ -83,6 +83,7 @@ class Attempt:
     subgraphs_before: int = 0
     frames: int = 0
     number: int = 0
+    has_goto: bool = False
 
     @property
     def graph(self) -> str:

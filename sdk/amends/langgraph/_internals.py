@@ -1,9 +1,9 @@
 """Every name and format that the adapter uses and LangGraph does not document.
 
 The public API does not report which question gets an answer, an `interrupt()` whose exception is caught, a `@task` call
-that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control which subgraph resumes.
+that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control which calls resume.
 `is_supported` tests these names on a real graph, so that a LangGraph release that changes one is refused before it can
-commit a saga wrongly.
+commit a saga wrongly. The names that check an edit need no test, because a change to them refuses the edit.
 """
 
 from __future__ import annotations
@@ -14,19 +14,20 @@ import threading
 from contextlib import suppress
 from contextvars import Context
 from inspect import currentframe
-from itertools import count
 from traceback import walk_stack
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
-from uuid import UUID
+from uuid import UUID, uuid5
 
 import langgraph.types
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.cache.memory import InMemoryCache
+from langgraph.channels import BinaryOperatorAggregate, LastValue
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_config
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
+from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
@@ -37,11 +38,13 @@ if TYPE_CHECKING:
 
     from langgraph.checkpoint.base import CheckpointTuple
     from langgraph.store.base import BaseStore
+    from langgraph.types import StateSnapshot
 
 TASK_KEY = "langgraph_checkpoint_ns"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
 INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
 NO_WRITES_CHANNEL = "__no_writes__"
+SUBGRAPH_COUNTER, CALL_COUNTER = "subgraph_counter", "call_counter"
 RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
 COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
@@ -150,17 +153,29 @@ def resume_only_own_call(call: Mapping[str, Any], caller: str) -> None:
             config["configurable"] = {**config["configurable"], RESUMING_KEY: _ResumesOwnCall(caller)}
 
 
-def skip_subgraphs(config: Any, least: int) -> int:
-    """Return the number that a starting task gives its first subgraph, and make it at least `least`.
+class _Counter:
+    """Replaces a counter of a task. Its retries share it, and must read it without taking a number."""
 
-    LangGraph's count continues after a retry, but not after a resume, which would open the failed attempt's subgraphs.
+    def __init__(self, first: int) -> None:
+        self.next, self._lock = first, threading.Lock()
+
+    def __call__(self) -> int:
+        with self._lock:
+            self.next += 1
+            return self.next - 1
+
+
+def skip_calls(config: Any, counter: str, least: int) -> int:
+    """Return the number that a starting task gives its first subgraph or `@task`, and make it at least `least`.
+
+    LangGraph's count continues after a retry, but not after a resume, which would replay the failed attempt's calls.
     """
     scratchpad = config.get("configurable", {}).get("__pregel_scratchpad")
-    if not hasattr(scratchpad, "subgraph_counter"):  # the code has only a part of its node's config
+    if not hasattr(scratchpad, counter):  # the code has only a part of its node's config
         return 0
-    first = max(cast("int", scratchpad.subgraph_counter()), least)
-    object.__setattr__(scratchpad, "subgraph_counter", count(first).__next__)
-    return first
+    if not isinstance(getattr(scratchpad, counter), _Counter):
+        object.__setattr__(scratchpad, counter, _Counter(least))
+    return cast("int", getattr(scratchpad, counter).next)
 
 
 def is_call(metadata: Mapping[str, Any]) -> bool:
@@ -199,8 +214,8 @@ def triggers(checkpoint: CheckpointTuple | None) -> dict[str, Trigger]:
                 found[channel] = Trigger(node, is_join=False, is_ready=due)
             elif value:
                 found[channel] = Trigger(node, is_join=True, is_ready=due and len("+".join(value)) == len(sources))
-    sends = sent_nodes(checkpoint) if checkpoint else ()
-    return found | {f"{SENDS_CHANNEL}:{node}": Trigger(node, is_join=False, is_ready=True) for node in sends}
+    sent = sent_nodes(checkpoint) if checkpoint else ()
+    return found | {f"{SENDS_CHANNEL}:{node}": Trigger(node, is_join=False, is_ready=True) for node in sent}
 
 
 def waiting_tasks(checkpoint: CheckpointTuple) -> set[str]:
@@ -236,9 +251,57 @@ def routed_nodes(channels: Iterable[str]) -> set[str]:
     return {channel.removeprefix(TRIGGER_PREFIX) for channel in channels if channel.startswith(TRIGGER_PREFIX)}
 
 
+def sends(checkpoint: CheckpointTuple) -> list[Send]:
+    """Return the `Send` objects that run from a checkpoint."""
+    return list(checkpoint.checkpoint["channel_values"].get(SENDS_CHANNEL, ()))
+
+
 def sent_nodes(checkpoint: CheckpointTuple) -> set[str]:
-    """Return the targets of the `Send` objects that run from a checkpoint."""
-    return {send.node for send in checkpoint.checkpoint["channel_values"].get(SENDS_CHANNEL, ())}
+    return {send.node for send in sends(checkpoint)}
+
+
+def has_edit_of_other_node(checkpoint: CheckpointTuple) -> bool:
+    """Whether `update_state` has changed a checkpoint as a node that was not waiting there."""
+    edit = str(uuid5(UUID(checkpoint.checkpoint["id"]), INTERRUPT_CHANNEL))
+    return any(task_id == edit for task_id, _, _ in checkpoint.pending_writes or ())
+
+
+def update_pairs(command: Any) -> list[tuple[str, Any]]:
+    """Return the keys and values in the `update` of a `Command`, which may be a model or a dataclass."""
+    return list(command._update_as_tuples())  # noqa: SLF001 - see the module's docstring
+
+
+def apply_update(graph: Any, state: StateSnapshot, checkpoint: CheckpointTuple, command: object) -> dict[str, Any]:
+    """Return the values that an `update` would give its keys. Raise what a reducer or a waiting node's schema would.
+
+    A key gets None if its channel is of a kind that may keep its value outside this checkpoint.
+    """
+    pairs, values = update_pairs(command), dict[str, Any]()
+    writes = [*((key, value) for _, key, value in checkpoint.pending_writes or ()), *pairs]
+    for key in (key for key in dict(pairs) if type(graph.channels[key]) in (LastValue, BinaryOperatorAggregate)):
+        empty: object = cast("Any", LastValue(object)).checkpoint()
+        channel = graph.channels[key].from_checkpoint(checkpoint.checkpoint["channel_values"].get(key, empty))
+        channel.update([value for each, value in writes if each == key])
+        values[key] = channel.get()
+    for node in (graph.nodes[each.name] for each in state.tasks if each.name not in sent_nodes(checkpoint)):
+        if node.mapper:
+            merged = dict.fromkeys(graph.builder.managed, 0) | state.values | values
+            node.mapper({key: merged[key] for key in node.channels if key in merged})
+    return dict.fromkeys(dict(pairs)) | values
+
+
+def is_current_tool_call(node: object, send: Send, updated: Mapping[str, Any]) -> bool:
+    """Whether a `Send` calls a tool that reads no state, and the updated messages still have that call unanswered."""
+    match vars(node) if isinstance(node, ToolNode) else {}, send.arg:
+        case {"_wrap_tool_call": None, "_awrap_tool_call": None, "_injected_args": tools}, {"tool_call": call}:
+            reads = call["name"] not in tools or tools[call["name"]].state or tools[call["name"]].runtime
+            messages: list[Any] = updated.get("messages") or []
+            is_open = any(call in getattr(each, "tool_calls", ()) for each in messages) and all(
+                getattr(each, "tool_call_id", None) != call["id"] for each in messages
+            )
+            return not reads and (is_open or "messages" not in updated)
+        case _:
+            return False
 
 
 def command_writes(checkpoint: CheckpointTuple | None) -> list[str]:
@@ -272,7 +335,7 @@ async def _probe() -> bool:
             await cast("Any", task)(cache_policy=CachePolicy())(called)(1)
 
     async def second(_: object) -> None:
-        seen.extend([skip_subgraphs(get_config(), 3), interrupt("first")])
+        seen.extend([*(skip_calls(get_config(), c, 3) for c in (SUBGRAPH_COUNTER, CALL_COUNTER)), interrupt("first")])
         interrupt("second")
 
     async def last(_: object) -> None:
@@ -293,7 +356,7 @@ async def _probe() -> bool:
     (paused,) = waiting_tasks(head)
     stored = [value for _, channel, value in head.pending_writes or () if channel == RESUME_CHANNEL and value]
     found = calls, seen, sorted(triggers(head).values()), len(command_writes(head)), asked.id, stored
-    return found == ([((1,), {})] * 2, [True, True, 3, "yes"], waiting, 1, interrupt_id(f"second:{paused}", 7), [])
+    return found == ([((1,), {})] * 2, [True, True, 3, 3, "yes"], waiting, 1, interrupt_id(f"second:{paused}", 7), [])
 
 
 async def _probe_resume() -> bool:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import uuid4
 
@@ -15,22 +14,18 @@ from langgraph.types import Command
 
 from amends._client.session import is_open
 from amends.errors import SagaNotFoundError
+from amends.langgraph._edits import Edits
 from amends.langgraph._internals import (
     RESUME_CHANNEL,
     command_writes,
-    empty_tasks,
     handler_questions,
     hooks,
     is_by_id,
     is_supported,
-    last_node,
-    routed_nodes,
-    sent_nodes,
     triggers,
 )
 from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
-from amends.langgraph._records import Record, node_of
-from amends.langgraph._tasks import CLAIM_NOTE, PASSED_NOTE, Tasks
+from amends.langgraph._tasks import PASSED_NOTE, Tasks
 from amends.langgraph._thread import (
     SAGA_KEY,
     GraphRunError,
@@ -104,7 +99,7 @@ class Invocation:
         with _as_root_graph():
             self._merged = merge_configs(graph.config, config)
         self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
-        self._turn = Turn(self.thread)
+        self._turn, self._edits = Turn(self.thread), Edits(graph, self.thread, saga_id, options.get("interrupt_before"))
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
         if self._starts:
             self.labels[INPUT_LABEL] = self.thread.digest(self._input)
@@ -127,7 +122,12 @@ class Invocation:
                 "amends.langgraph cannot follow the tasks of this langgraph release; upgrade amends, "
                 'or run: pip install "langgraph==1.3.6"'
             )
-        if not self._starts and given is not None and given.resume is None and not (given.update or given.goto):
+        if isinstance(given, Command) and cast("Any", given).goto:
+            raise GraphRunError(
+                "a goto would not replace the waiting nodes, and could pass a breakpoint or drop a Send; "
+                "to skip a node, call update_state with it as as_node, or abort the saga"
+            )
+        if not self._starts and given is not None and given.resume is None and not given.update:
             raise GraphRunError("the Command is empty: resume=None is no answer; pass None to continue without one")
         if checkpoint_of(self._graph.config or {}) or address.get("checkpoint_ns"):
             raise GraphRunError(TIME_TRAVEL)
@@ -202,9 +202,9 @@ class Invocation:
         return tuple(each for each in state.interrupts if each.id not in answered)
 
     async def _pause(self, state: StateSnapshot) -> _Pause:
-        """Identify the pause at which the saga's last run has stopped."""
+        """Identify the pause at which the saga's last run has stopped, or to which `update_state` has led."""
         heads = (await self.thread.heads(self._saga_id)).values()
-        latest = max((each.checkpoint["id"] for each in heads), default="")
+        latest = max([self._edits.breakpoint, *(each.checkpoint["id"] for each in heads)])
         return _Pause(latest, sorted(each.id for each in await self._unanswered(state)))
 
     def check_saga(self, saga: Saga) -> None:
@@ -249,11 +249,14 @@ class Invocation:
                 f"the saga's first checkpoint was deleted from thread {self.thread.id!r}; abort the saga"
             )
         state = await self.state(latest=True)
+        chosen = set(await self.thread.notes(FINAL_NOTE)) - {checkpoint_of(state.config)}
+        if chosen and (state.metadata or {}).get("source") == "update":
+            raise GraphRunError("the commit has begun with the state from before update_state; abort the saga")
         await self.check_tasks(state)
         for namespace, head in (await self._subgraph_heads(state)).items():
             if (await self.thread.edits(namespace))[-1].checkpoint["id"] < head.checkpoint["id"]:
                 raise GraphRunError(f"subgraph {namespace!r} was forked outside run_graph; {TIME_TRAVEL}")
-            await self._check_edits(namespace)
+            await self._edits.check(namespace)
         if RESUME_CHANNEL in command_writes(await self.thread.get("", checkpoint_of(state.config))):
             raise GraphRunError(
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
@@ -269,44 +272,7 @@ class Invocation:
         lost |= {each.node for name, each in triggers(later).items() if each.is_join and name not in channels}
         if lost:
             raise lost_node_error(lost)
-        await self._check_edits("")
-
-    async def _check_edits(self, namespace: str) -> None:
-        """Refuse a graph or a subgraph from which `update_state` has dropped a task, or the result of one."""
-        lineage = await self.thread.edits(namespace)
-        if len(lineage) == 1:
-            return
-        waiting, tasks = Counter[str](), [(await self._graph.aget_state(each.config)).tasks for each in lineage]
-        # `as_node=name` stores a result for a task that has not run, unless it forks or writes nothing. It also gives
-        # a node an empty first entry in `versions_seen`, which `as_node=END` does only for a `Send`.
-        seen, seen_before = (each.checkpoint["versions_seen"] for each in (lineage[0], lineage[-1]))
-        named, replaced = {node for node in seen if not seen[node] and node not in seen_before}, Counter[str]()
-        records = map(Record._make, await self.thread.notes(CLAIM_NOTE))
-        ran = {each.task.rpartition(":")[2] for each in records if not each.failed}
-        for checkpoint, listed in zip(lineage[1:], tasks[1:], strict=True):
-            before = [task for task in listed if task.id not in empty_tasks(checkpoint)]
-            waiting |= Counter(task.name for task in before) | Counter(routed_nodes(command_writes(checkpoint)))
-            replaced |= Counter(task.name for task in before if task.result is not None and task.id not in ran)
-            named -= sent_nodes(checkpoint)
-        default = last_node(lineage[-1])  # an edit without `as_node` is not meant to stand in for a node
-        kept = [node for node in (replaced | Counter(named)).elements() if default not in (node, None)]
-        if lost := waiting - Counter([*kept, *(task.name for task in tasks[0])]):
-            raise GraphRunError(
-                f"the graph was waiting for {', '.join(sorted(lost))}, whose task or result update_state has dropped; "
-                f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']} with Command(update=..., goto=...) "
-                "as its values, to schedule these nodes again, or abort the saga"
-            )
-        await self._check_restarts(namespace, lineage[-1], {task.name for task in tasks[0]})
-
-    async def _check_restarts(self, namespace: str, edited: CheckpointTuple, nodes: set[str]) -> None:
-        """Refuse an edit that restarts a subgraph with `checkpointer=True`. Its reducers would count twice."""
-        for name, head in (await self.thread.heads(self._saga_id)).items():
-            is_inside = head.metadata.get("parents", {}).get(namespace) == edited.checkpoint["id"]
-            if is_inside and ":" not in name and nodes.intersection(name.split("|")):
-                raise GraphRunError(
-                    f"after update_state, subgraph {name!r} with checkpointer=True would start again on the state that "
-                    "it has already changed; abort the saga, and call update_state only on the subgraph's config"
-                )
+        await self._edits.check("")
 
     async def _subgraph_heads(self, state: StateSnapshot) -> dict[str, CheckpointTuple]:
         """Return the last checkpoint that the saga wrote in each subgraph of the current superstep, by namespace."""
@@ -408,10 +374,12 @@ class Invocation:
     async def _waiting_subgraphs(self, state: StateSnapshot) -> set[str]:
         """Return the subgraphs that have not gone past their latest checkpoint, where they may have a breakpoint."""
         passed = await self.thread.notes(PASSED_NOTE)
+        heads = {namespace: await self.thread.get(namespace) for namespace in await self._subgraph_heads(state)}
         return {
             namespace
-            for namespace, head in (await self._subgraph_heads(state)).items()
-            if head.metadata.get("source") != "input"
+            for namespace, head in heads.items()
+            if head is not None
+            and head.metadata.get("source") != "input"
             and all([namespace, place] not in passed for place in (next_superstep(head), head.checkpoint["id"]))
         }
 
@@ -433,19 +401,22 @@ class Invocation:
                 "since a crash or update_state; resume with None to get the pending questions"
             )
         if not (fresh := {key: answers[key] for key in pending if key in answers}):
+            updates = {key.partition(" ")[0] for key, *_ in await self.thread.notes(UPDATE_NOTE)}
+            if command.update and self.thread.digest(command.update) not in updates:
+                raise GraphRunError("this answer is a repeat, but its update is new; send the update without an answer")
             await self._repeat(state)
             return
         typed = [each.id for each in state.interrupts if each.response_schema is not None and each.id in fresh]
-        if typed and (command.update or command.goto):
+        if typed and command.update:
             raise GraphRunError(
-                "LangGraph would keep the update and goto of an answer that fails its response_schema; "
-                "send them in their own Command, and then answer"
+                "LangGraph would keep the update of an answer that fails its response_schema; "
+                "send it in its own Command, and then answer"
             )
         await self._check_first(fresh)
         self._breakpoints = await self._waiting_subgraphs(state)
         self.stays_paused = bool(self._breakpoints) and fresh.keys() <= (await self._accepted()).keys()
-        if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
-            command = replace(command, update=None, goto=())
+        if command.update and await self._is_applied(state, command, sorted(answers)):
+            command = replace(command, update=None)
         invalid = await self.thread.notes(INVALID_NOTE)
         for key, answer in fresh.items():
             # A note cannot be replaced, so each invalid answer moves its interrupt to a new slot.
@@ -453,7 +424,7 @@ class Invocation:
             await self.thread.note(ANSWER_NOTE, slot, [slot, digests[key], answer])
             self._fresh[slot] = answer
         # LangGraph matches answers to questions by order, so `Tasks.on_question` delivers them instead.
-        self._input = replace(command, resume=None) if command.update or command.goto else None
+        self._input = replace(command, resume=None) if command.update else None
 
     async def _check_first(self, answers: dict[str, object]) -> None:
         given = await self._answers()
@@ -476,17 +447,17 @@ class Invocation:
     async def _is_applied(
         self, state: StateSnapshot, command: Command[Any], interrupts: list[str], *, must_wait: bool = False
     ) -> bool:
-        """Whether an earlier run has stored the command's `update` and `goto`. LangGraph would apply both copies."""
+        """Whether an earlier run has stored the command's `update`. LangGraph would apply both copies."""
         thread, checkpoint_id, run = self.thread, checkpoint_of(state.config), uuid4().hex
         # Without an answer, nothing ties the command to a checkpoint, and it may have moved the graph past one.
-        key = thread.digest([checkpoint_id if interrupts else "", interrupts, command.update, command.goto])
+        key = f"{thread.digest(command.update)} {checkpoint_id if interrupts else ''} {interrupts}"
         if all(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE)):
             if must_wait:
                 raise GraphRunError(
-                    "a failed call may have stopped at a breakpoint, which this Command would pass; "
+                    "a failed call or an edit may have stopped at a breakpoint, which this Command would pass; "
                     "resume with None to get that pause, and send the Command again"
                 )
-            await self._check_command(state, command)
+            await self._edits.check_update(state, command, await self._subgraph_heads(state))
         others = sum(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE))
         await thread.note(UPDATE_NOTE, key, [key, run, checkpoint_id, await self._count_updates(checkpoint_id), others])
         first, place, before, earlier = next(rest for noted, *rest in await thread.notes(UPDATE_NOTE) if noted == key)
@@ -502,29 +473,6 @@ class Invocation:
             "or use update_state"
         )
 
-    async def _check_command(self, state: StateSnapshot, command: Command[Any]) -> None:
-        """Refuse an `update` or a `goto` that a waiting task would ignore."""
-        started = {node_of(namespace.partition("|")[0]) for namespace in await self._subgraph_heads(state)}
-        sent = sent_nodes(cast("CheckpointTuple", await self.thread.get("", checkpoint_of(state.config))))
-        for task in (each for each in state.tasks if each.result is None):
-            if command.goto and command.resume is None and await self._may_be_at_breakpoint(state):
-                raise GraphRunError(
-                    f"a goto would pass the breakpoint and also run {task.name}; "
-                    "to skip that node, call update_state with it as as_node, or abort the saga"
-                )
-            if command.update and task.name in sent:
-                raise GraphRunError(
-                    f"{task.name} has its input from a Send, and would ignore this update; "
-                    "put the value in the answer, or call update_state and resume with None"
-                )
-            if task.name in started and isinstance(subgraph := self._graph.nodes[task.name].bound, Pregel):
-                keys = _updated_keys(command.update) & set(cast("Any", subgraph).channels)
-                if keys:
-                    raise GraphRunError(
-                        f"the paused subgraph {task.name} has its own copy of {', '.join(sorted(keys))}, and would "
-                        "ignore this update; put the value in the answer, or call update_state on the subgraph's config"
-                    )
-
     async def _count_updates(self, checkpoint_id: str | None) -> int:
         return len(command_writes(await self.thread.get("", checkpoint_id)))
 
@@ -537,16 +485,6 @@ def _as_root_graph() -> Generator[None]:
         yield
     finally:
         var_child_runnable_config.reset(token)
-
-
-def _updated_keys(update: Any) -> set[str]:
-    """Return the state keys in the `update` of a `Command`: a dict, a model, a dataclass or a list of pairs."""
-    if is_dataclass(update):
-        return {each.name for each in fields(update)}
-    try:
-        return set(dict(update))
-    except (TypeError, ValueError):  # it is None, or the value of a state without keys
-        return set() if update is None else {"__root__"}
 
 
 def _answers_by_id(resume: object, pending: list[str]) -> dict[str, object]:

@@ -39,6 +39,7 @@ class Record(NamedTuple):
         caught: The calls whose errors the attempt has caught.
         children: The subgraph tasks whose records this one takes over, with their attempt numbers.
         unfinished: The reasons why the graph must not continue from this attempt.
+        has_goto: Whether a `Command` or an error handler may have chosen the next nodes.
     """
 
     task: str
@@ -51,6 +52,7 @@ class Record(NamedTuple):
     caught: list[str]
     children: dict[str, int]
     unfinished: list[str]
+    has_goto: bool
 
 
 class Records:

@@ -165,7 +165,7 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
         state = await invocation.state()
         return GraphRun(saga.saga_id, None, state.values, await invocation.returns(state), error)
     final = await invocation.final() if isinstance(saga.outcome, Committed) else None
-    if final is None and isinstance(saga.outcome, Committed) and await invocation.thread.inputs():
+    if isinstance(saga.outcome, Committed) and await (saga.lacks_last_steps() if final else invocation.thread.inputs()):
         raise GraphRunError(
             f"saga {saga.saga_id!r} was committed outside run_graph, so the graph's remaining nodes, questions and "
             "last steps will not run; read its steps with client.get"

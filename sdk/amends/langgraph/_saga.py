@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from amends._definition.methods import Call
     from amends.v1.saga_pb2 import Saga
 
-FAILURE_NOTE, CONFIG_KEY = "amends_failure", "__amends_saga"
+FAILURE_NOTE, LAST_STEP_NOTE, CONFIG_KEY = "amends_failure", "amends_last_step", "__amends_saga"
 
 
 class GraphSaga(AttachedSaga):
@@ -97,7 +97,16 @@ class GraphSaga(AttachedSaga):
         defer = super().defer
         first = next((defer("commit_pivot", call) for call in pivot), None)
         rest = [defer(f"commit_{number}", call) for number, call in enumerate(then, 1)]
+        if step := first or next(iter(rest), None):
+            await self._thread.note(LAST_STEP_NOTE, "", step.name)
         await self._commit(self._requests.commit(first, rest))
+
+    async def lacks_last_steps(self) -> bool:
+        """Whether another client has committed the saga without the steps that `finish` has tried to add."""
+        for step in await self._thread.notes(LAST_STEP_NOTE):
+            found = await self.read()
+            return not found.purged and all(each.step != step for each in found.intents)
+        return False
 
     async def settle(self) -> None:
         """Wait for the outcome of a saga that is already decided."""

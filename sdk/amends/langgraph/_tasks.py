@@ -28,12 +28,14 @@ from pydantic import BaseModel
 from amends.langgraph._attempts import Attempt, Position, ToolCall, are_parallel
 from amends.langgraph._executor import NodeRunner, Watchdog
 from amends.langgraph._internals import (
+    CALL_COUNTER,
+    SUBGRAPH_COUNTER,
     TASK_KEY,
     Unanswered,
     is_by_id,
     is_call,
     resume_only_own_call,
-    skip_subgraphs,
+    skip_calls,
     slot_of,
     starting_call,
     triggers,
@@ -63,7 +65,7 @@ from amends.langgraph._retries import Runs
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Generator
+    from collections.abc import AsyncIterator, Callable, Generator, Mapping
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
@@ -148,7 +150,8 @@ class Tasks(GraphCallbackHandler):
             if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
                 raise self._refuse(attempt.parent, SEPARATE)
             attempt.place = slot_of(metadata)
-            attempt.subgraphs_before = self._skip_failed_subgraphs(task, call.get("config") or {})
+            attempt.subgraphs_before = self._skip_failed_calls(task, call, SUBGRAPH_COUNTER)
+            self._skip_failed_calls(task, call, CALL_COUNTER)
             if attempt.parent is not None and is_call(metadata):
                 attempt.arguments = attempt.parent.calls.setdefault(task, "")
             if attempt.parent is not None:
@@ -234,6 +237,7 @@ class Tasks(GraphCallbackHandler):
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self._runs.get(run_id)) and attempt.run_id in (run_id, details.get("parent_run_id")):
             attempt.routes |= _routes(outputs)  # the node's result, or that of its conditional edge
+            attempt.has_goto = bool(_routes(outputs))  # the node's result comes last
             if _is_out_of_steps(outputs):
                 self._refuse(attempt, OUT_OF_STEPS)
             if attempt.run_id == run_id and (held := self.questions.held(*attempt.prefixes)):
@@ -449,11 +453,11 @@ class Tasks(GraphCallbackHandler):
         """Return an error that fails the attempt and its retries, even if the user's code catches it."""
         return self.errors.setdefault(attempt.task, GraphRunError(reason.format(node_of(attempt.task))))
 
-    def _skip_failed_subgraphs(self, task: str, config: object) -> int:
-        """Make a resumed task continue the subgraphs of its last retry. Return how many came before those."""
-        earlier = max((count for each, count in self._noted(RETRIED_NOTE) if each == task), default=0)
-        if first := skip_subgraphs(config, earlier):
-            self._note(RETRIED_NOTE, task, first)
+    def _skip_failed_calls(self, task: str, call: Mapping[str, Any], counter: str) -> int:
+        """Make a resumed task continue the subgraphs or `@task` calls of its last retry. Return the first number."""
+        earlier = max((each[-1] for each in self._noted(RETRIED_NOTE) if each[:2] == (task, counter)), default=0)
+        if first := skip_calls(call.get("config") or {}, counter, earlier):
+            self._note(RETRIED_NOTE, task, counter, first)
         return first
 
     def _unfinished(self, before: float) -> GraphRunError | None:
@@ -570,6 +574,7 @@ class Tasks(GraphCallbackHandler):
             [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
             children,
             [*refusals, *attempt.unfinished.values(), *inherited, *[each async for each in self._skipped(attempt)]],
+            attempt.has_goto or attempt.error is not None,
         )
         self._records.add(record)
         await self._thread.note(CLAIM_NOTE, str(attempt.run_id), list(record))

@@ -552,7 +552,8 @@ async def test_update_state_without_as_node_does_not_stand_in_for_an_approval(sh
     if shape == "loop":
         await shop.run(graph, YES)
     await graph.aupdate_state(shop.config, {"notes": ["note"]})
-    with pytest.raises(GraphRunError, match="update_state has dropped"):
+    remedy = "an edit ends an @entrypoint, so abort" if shape == "entrypoint" else "repeat the edit"
+    with pytest.raises(GraphRunError, match=f"update_state has dropped; {remedy}"):
         await shop.run(graph, None)
 
 
@@ -561,7 +562,7 @@ async def test_command_that_a_waiting_task_would_ignore_is_refused(shop):
     builder.add_conditional_edges(START, lambda state: Send("acts", state))
     await shop.run(graph := builder.compile(shop.saver, interrupt_before=["acts"]), {"notes": ["tea"]})
     edit = {"notes": ["cup"]}
-    for command, reason in ((Command(update=edit), "from a Send"), (Command(goto="cancel"), "also run acts")):
+    for command, reason in ((Command(update=edit), "from a Send"), (Command(goto="cancel"), "a goto would not")):
         with pytest.raises(GraphRunError, match=reason):
             await shop.run(graph, command)
     await graph.aupdate_state(shop.config, edit)

@@ -9,6 +9,7 @@ import pytest
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
 from langgraph.errors import GraphInterrupt, GraphRecursionError
+from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
@@ -178,7 +179,6 @@ async def test_refused_command_changes_nothing(shop):
     await shop.start(graph := shop.chain(lambda _: {"notes": [interrupt("how many?", response_schema=int)]}))
     for message, command in (
         ("response_schema", Command(update={"notes": ["tip"]}, resume="many")),
-        ("response_schema", Command(goto="n0", resume="many")),
         ("is empty", Command()),
         ("is empty", Command(update={}, resume=None)),
     ):
@@ -407,6 +407,25 @@ async def test_resume_continues_the_subgraphs_of_the_last_retry(shop, checkpoint
     await shop.start(graph := shop.chain(calls_twice, node_options={"retry_policy": retry}))
     assert [(await shop.run(graph, YES)).status for _ in range(2)] == ["paused", "committed"]
     assert shop.log == ["tea", "cup"]
+
+
+async def test_resume_replays_the_tasks_of_the_last_retry(shop):
+    items, errors = iter(["tea", "cup", "pot"]), [ConnectionError(), ConnectionError()]
+
+    @task
+    async def choose():
+        return next(items)
+
+    async def orders(state):
+        item = await choose()
+        if errors:
+            raise errors.pop()
+        await buy(item)
+        await asks(state)
+
+    retry = RetryPolicy(initial_interval=0.01, jitter=False)
+    await shop.start(graph := shop.chain(orders, node_options={"retry_policy": retry}))
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["pot"])
 
 
 async def test_subgraph_at_its_recursion_limit_is_not_taken_for_a_breakpoint(shop):

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 from langgraph.runtime import RunControl
@@ -13,6 +14,7 @@ from langgraph.types import Command, interrupt
 import amends
 from amends.langgraph import GraphRunError, _turns, run_graph
 from amends.langgraph._invocation import Invocation
+from amends.langgraph._saga import GraphSaga
 from amends.langgraph._thread import Thread
 from tests.integration.langgraph_adapter.nodes import asks, buy, buys
 from tests.support.client.orders import Item, take
@@ -344,3 +346,16 @@ async def test_commit_from_attach_is_not_reported_as_the_end_of_the_graph(shop, 
         with pytest.raises(GraphRunError, match="committed outside run_graph"):
             await shop.run(paused, given)
     assert shop.log == ["tea"]
+
+
+async def test_failed_commit_is_not_completed_after_an_edit_or_without_its_pivot(shop):
+    graph, pivot = shop.chain(buys("tea")), lambda _: take(Item("cup"))
+    with patch.object(GraphSaga, "_commit", side_effect=asyncio.CancelledError), pytest.raises(asyncio.CancelledError):
+        await shop.start(graph, pivot=pivot)
+    await graph.aupdate_state(shop.config, {"notes": ["too late"]})
+    with pytest.raises(GraphRunError, match="the commit has begun"):
+        await shop.run(graph, None, pivot=pivot)
+    async with shop.client.attach("s") as saga:
+        await saga.commit()
+    with pytest.raises(GraphRunError, match="committed outside run_graph"):
+        await shop.run(graph, None, pivot=pivot)
