@@ -312,6 +312,7 @@ class World:
             self.check(not effects, f"effects remain after the rollback: {effects}")
             self.excuse_unclear_loop(state.get("saga_reason") or "")
             self.excuse_equal_stages(state.get("saga_reason") or "")
+            self.excuse_endless_question(state.get("saga_reason") or "")
             self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")
             return status
         is_unproven = orders[0].unproven
@@ -355,6 +356,11 @@ class World:
             is_hidden = loop.kind in LOOPING and any(each.name in self.hidden for each in below)
             if has_stage and is_hidden and re.match(f"{loop.name} started again.* repeats the (request|work)", reason):
                 self.excuses.add("equal stages in a loop whose items only code knows")
+
+    def excuse_endless_question(self, reason):
+        """An undeclared loop from the top gives each answer to its first item, if it restarts after its last one."""
+        if "asks again after each answer" in reason and self.case.resume is True and self.doubts:
+            self.excuses.add("a loop that would ask forever")
 
     def check(self, holds, problem):
         if not holds:

@@ -19,6 +19,7 @@ from amends.adk._replays import check_overwritten, end_replay
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._state import record_plans
 from amends.adk._tool import declined
+from amends.adk._turns import endless_question
 from amends.adk._watcher import (
     WAIT,
     ended_invocation,
@@ -269,3 +270,5 @@ async def _check_pause(run: Run) -> None:
         await run.fail(f"{questions[0].event.author} paused, but {run.cannot_pause}")
     elif run.halted and not questions:
         await run.fail("a sub-agent stopped without a result or a question")
+    elif reason := endless_question(run):
+        await run.fail(reason)

@@ -14,12 +14,12 @@ from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[re
 from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
-from amends.adk._history import CONFIRMATION, CREDENTIAL, descendants
+from amends.adk._history import CONFIRMATION, CREDENTIAL, FACTS, descendants
 from amends.adk._inputs import value_digest
 from amends.adk._own_steps import assume, open_turns
 from amends.adk._past_events import has_results, repeat_events
 from amends.adk._replays import end_replay, replay, restore
-from amends.adk._reruns import ADVICE, CODE, MAY_BE_DUE, MODEL, PROGRESS, SAME_ITEMS, fact
+from amends.adk._reruns import ADVICE, CODE, MAY_BE_DUE, MODEL, PROGRESS, SAME_ITEMS, STEP_NAME, fact
 from amends.adk._restarts import custom_children, is_custom
 from amends.adk._run import call_event, written
 from amends.errors import AmendsError
@@ -179,6 +179,31 @@ def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
         return True
     calls = {number: _calls_with_arguments(restarts.events_of(agent, number)) for number in turns}
     return bool(calls[finished]) and sum(calls[finished] <= each for each in calls.values()) >= _MAX_EQUAL_TURNS
+
+
+def endless_question(run: Run) -> str:
+    """Return a reason to roll back if the last answers to an open question have only made turns repeat their steps."""
+    calls, events = run.history.calls(), run.history.events()
+    answered = [each.target or each for each in calls if each.answer is not None]
+    for asked in (each.target or each for each in calls if each.is_open):
+        author, key = asked.event.author, _call_digest(asked.call)
+        equal = [each.event for each in answered if (each.event.author, _call_digest(each.call)) == (author, key)]
+        if len(equal) >= _MAX_EQUAL_TURNS and (callers := run.restarts.custom_callers(author)):
+            first = events.index(equal[-_MAX_EQUAL_TURNS])
+            later, turns = events[first:], custom_children(run.restarts.paths[author])
+            ends = sum(bool(each.actions.end_of_agent) and each.author in turns for each in later)
+            results = (each.response or {} for event in later for each in event.get_function_responses())
+            has_repeated = any(each.get("already_done") for each in results) or bool(_steps_in(later))
+            if ends >= _MAX_EQUAL_TURNS and has_repeated and _steps_in(later) <= _steps_in(events[:first]):
+                advice = SAME_ITEMS if run.is_strict else ADVICE
+                return f"{callers[-1]} started again, and {author} asks again after each answer: {advice}"
+    return ""
+
+
+def _steps_in(events: list[Event]) -> set[str]:
+    """Return the steps that turns under custom agents have requested."""
+    turns = (facts for each in events for facts in (each.custom_metadata or {}).get(FACTS, {}).values())
+    return {each for facts in turns for each in facts if each.startswith(STEP_NAME)}
 
 
 def _calls_with_arguments(events: list[Event]) -> set[str]:
