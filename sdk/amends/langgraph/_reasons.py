@@ -30,6 +30,10 @@ CHANGED_INPUT = (
     "{} restarted and passed other input to a subgraph or @task, which keeps the answers and steps of its first input; "
     "compute the input in an earlier node, call in a fixed order, and pass only values that the checkpointer can store"
 )
+EARLIER_TRY = (
+    "{} paused in a retry of a subgraph, but the resume has continued an earlier try in its place; "
+    "retry with the node's RetryPolicy"
+)
 REPEATED = (
     "the graph has already called step {!r}, which would not run again; "
     "number the name if each call must act, or keep the first result in the state"

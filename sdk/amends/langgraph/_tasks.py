@@ -46,6 +46,7 @@ from amends.langgraph._reasons import (
     CHANGING,
     CUT_OFF,
     DETACHED,
+    EARLIER_TRY,
     JOINS,
     NOT_AWAITED,
     OUT_OF_STEPS,
@@ -65,14 +66,14 @@ from amends.langgraph._retries import Runs
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Generator, Mapping
+    from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
 
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
 PLAIN_NOTE, READ_NOTE, REJECTED_NOTE = "amends_plain_answer", "amends_read", "amends_rejected"
-RETRIED_NOTE = "amends_retried"
+RETRIED_NOTE, TRIES_NOTE = "amends_retried", "amends_tries"
 INPUT_NOTE, USED_NOTE, STOPPED_NOTE = "amends_subgraph_input", "amends_used_input", "amends_stopped_input"
 MANAGED_KEYS = ("remaining_steps", "is_last_step")
 """LangGraph computes these state keys again in each run."""
@@ -264,10 +265,12 @@ class Tasks(GraphCallbackHandler):
             self._interrupted(attempt)
             if run_id in attempt.inputs and not error.args[0]:  # a subgraph has stopped at a breakpoint
                 self._note(STOPPED_NOTE, attempt.task, attempt.inputs[run_id])
+            if run_id in attempt.inputs and not all(map(self._tree.counts, attempt.inputs.copy())):
+                self._note(TRIES_NOTE, attempt.task, attempt.subgraphs_before, len(attempt.inputs), not error.args[0])
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
-        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE, RETRIED_NOTE):
+        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE, RETRIED_NOTE, TRIES_NOTE):
             self._notes |= {(kind, tuple(value)): True for value in await self._thread.notes(kind)}
         for step, path in await self._read():
             if step in effects:
@@ -592,11 +595,20 @@ class Tasks(GraphCallbackHandler):
         dropped = requested - self._records.claims(record)
         return dropped_error(dropped) if dropped else None
 
-    async def _skipped(self, attempt: Attempt) -> AsyncIterator[str]:
-        """Yield a reason for each node that a resumed subgraph did not run, and each input or answer that was lost."""
+    def _misplaced(self, attempt: Attempt) -> Iterator[str]:
+        """Yield a reason if a resume has continued another subgraph call than the one that had paused."""
         stopped = {digest for task, digest in self._noted(STOPPED_NOTE) if task == attempt.task}
         if attempt.inputs and stopped - set(attempt.inputs.values()):
             yield CHANGED_INPUT.format(node_of(attempt.task))
+        for task, before, tries, is_breakpoint in self._noted(TRIES_NOTE) if attempt.error is None else ():
+            is_skipped = (task, before) == (attempt.task, attempt.subgraphs_before) and len(attempt.inputs) < tries
+            if is_skipped and (is_breakpoint or self.questions.unused(*attempt.prefixes)):
+                yield EARLIER_TRY.format(node_of(attempt.task))
+
+    async def _skipped(self, attempt: Attempt) -> AsyncIterator[str]:
+        """Yield a reason for each node that a resumed subgraph did not run, and each input or answer that was lost."""
+        for reason in self._misplaced(attempt):
+            yield reason
         for namespace, checkpoint_id in attempt.resumed:
             if (resumed := await self._thread.get(namespace, checkpoint_id)) is None:
                 continue

@@ -428,6 +428,29 @@ async def test_resume_replays_the_tasks_of_the_last_retry(shop):
     assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["pot"])
 
 
+@pytest.mark.parametrize("pause", ["breakpoint", "question"])
+async def test_approval_of_a_retry_does_not_commit_the_choice_of_its_first_try(shop, pause):
+    items, errors = iter(["tea", "cup"]), [ConnectionError()]
+
+    async def confirms(state):
+        if pause == "question":
+            interrupt(state["notes"][-1])
+
+    async def orders(state):
+        if errors:
+            raise errors.pop()
+        await buy(state["notes"][-1])
+
+    stops = ["n2"] * (pause == "breakpoint")
+    subgraph = shop.chain(lambda _: {"notes": [next(items)]}, confirms, orders, subgraph=True, interrupt_before=stops)
+    graph = shop.chain(subgraph.with_retry(retry_if_exception_type=(OSError,), wait_exponential_jitter=False))
+    approval = YES if pause == "question" else None
+    await shop.start(graph)
+    assert (await shop.run(graph, approval)).status == "paused"
+    run = await shop.run(graph, approval)
+    assert (run.status, "an earlier try" in str(run.error)) == ("compensated", True)
+
+
 async def test_subgraph_at_its_recursion_limit_is_not_taken_for_a_breakpoint(shop):
     subgraph = shop.chain(lambda _: Command(goto="n0"), subgraph=True)
 
