@@ -4,9 +4,11 @@ import asyncio
 from itertools import count
 
 import pytest
-from google.adk.agents import BaseAgent, LlmAgent, SequentialAgent
+from google.adk.agents import BaseAgent, LlmAgent, ParallelAgent, SequentialAgent
 from google.adk.events import Event
+from google.adk.runners import InMemoryRunner
 from google.adk.workflow import RetryConfig, Workflow, node
+from google.genai import types
 
 from amends import AmendsError
 from amends.adk import saga_stage
@@ -235,3 +237,150 @@ async def test_loop_with_a_counter_and_equal_items_buys_each_once(chat, is_midwa
         with pytest.raises(AmendsError, match="may have started again from the top"):
             await finish(chat, app(code, sequence))
     assert [each for each in effects if each != "charge"] == [f"ship {each}" for each in items]
+
+
+@rehearsed
+async def test_restarted_node_keeps_a_later_edit_of_an_output(chat):
+    sequence, asker = chat.sequence(agent("writer", says=["rough"], output_key="draft")), agent("asker", ("sign", {}))
+
+    def edit(ctx):
+        ctx.state["draft"] = "final"
+        return "edited"
+
+    async def buy(ctx):
+        for each in (sequence, edit, asker):
+            await ctx.run_node(each)
+        effects.append(ctx.state["draft"])
+
+    await finish(chat, workflow(buy))
+    assert effects == ["sign", "final"]
+
+
+@rehearsed
+async def test_caller_gets_no_result_from_another_session(chat):
+    own, foreign, told = chat.sequence(step("ship", lambda _: "x")), chat.sequence(reserve(), name="foreign"), []
+
+    async def serve_another_user():
+        runner, message = InMemoryRunner(foreign), types.UserContent("go")
+        session = await runner.session_service.create_session(
+            app_name=runner.app_name, user_id="other", state={"item": "rejected"}
+        )
+        async for _ in runner.run_async(user_id="other", session_id=session.id, new_message=message):
+            pass
+
+    async def buy(ctx):
+        await ctx.run_node(own)
+        await ctx.run_node(serve_another_user)
+        told.append(ctx.state["saga_status"])
+
+    await finish(chat, workflow(buy))
+    assert told == ["committed"]
+
+
+@rehearsed
+async def test_custom_agent_can_have_a_tools_field_without_a_list(chat):
+    class Greeter(BaseAgent):
+        tools: list | None = None
+
+        async def _run_async_impl(self, ctx):
+            yield Event(author=self.name, invocation_id=ctx.invocation_id)
+
+    sequence = chat.sequence(Greeter(name="inside"), step("ship", lambda _: "x"))
+
+    async def buy(ctx):
+        await ctx.run_node(Greeter(name="outside"))
+        await ctx.run_node(sequence)
+
+    assert (await finish(chat, workflow(buy)), effects) == (("committed", ""), ["ship x"])
+
+
+def around(sequence, kind):
+    async def inner(ctx):
+        await ctx.run_node(sequence)
+        return "done"
+
+    if kind == "agent":
+        return SequentialAgent(name="inner", sub_agents=[sequence])
+    return Workflow(name="inner", edges=[("START", sequence)]) if kind == "graph" else node(inner, rerun_on_resume=True)
+
+
+def clerk(inner, calls, *, has_ids):
+    async def place(items: str, tool_context):
+        for item in items:
+            tool_context.state["item"] = item
+            await tool_context.run_node(inner, run_id=item if has_ids else None)
+        return tool_context.state["saga_status"]
+
+    return LlmAgent(name="clerk", model=Model(calls=calls), tools=[place])
+
+
+@pytest.mark.parametrize(("kind", "calls"), [("graph", ["x", "y"]), ("graph", ["xy"]), ("function", ["x", "y"])])
+@rehearsed
+async def test_tool_gets_an_error_for_a_saga_that_adk_skips(chat, kind, calls):
+    inner = around(chat.sequence(charge(), step("ship")), kind)
+    with pytest.raises(AmendsError, match="ADK skipped the node"):
+        await finish(chat, clerk(inner, [("place", {"items": each}) for each in calls], has_ids=False))
+    assert effects == ["charge", "ship x"]
+
+
+@rehearsed
+async def test_saga_rolls_back_if_adk_skips_a_workflow_of_its_tool(chat):
+    inner = Workflow(name="inner", edges=[("START", agent("packer", "x", "y"))])
+    sequence = chat.sequence(clerk(inner, [("place", {"items": "xy"})], has_ids=False))
+    status, reason = await finish(chat, Workflow(name="shop", edges=[("START", sequence)]))
+    assert (status, "ADK skipped the node" in reason) == ("compensated", True)
+
+
+@pytest.mark.parametrize("kind", ["graph", "function", "agent"])
+@rehearsed
+async def test_parallel_tools_give_their_own_items_through_another_node(chat, kind):
+    inner = around(chat.sequence(step("ship")), kind)
+    await finish(chat, clerk(inner, [[("place", {"items": each}) for each in "xy"]], has_ids=True))
+    assert sorted(effects) == ["ship x", "ship y"]
+
+
+@pytest.mark.parametrize(("delay_s", "has_helper"), [(0, False), (5, False), (5, True)])
+@rehearsed
+async def test_running_saga_keeps_its_item_when_the_node_assigns_the_next(chat, delay_s, has_helper):
+    async def wait(callback_context):
+        await asyncio.sleep(2)
+
+    sequence = chat.sequence(agent("slow", before_agent_callback=wait), step("ship"))
+
+    async def one(ctx, node_input):
+        await asyncio.sleep(start_s := "xy".index(node_input))
+        ctx.state["item"] = node_input
+        await asyncio.sleep(delay_s * start_s)
+        await ctx.run_node(sequence)
+
+    async def buy(ctx):
+        helper = node(one, rerun_on_resume=True)
+        await asyncio.gather(*(ctx.run_node(helper, each) if has_helper else one(ctx, each) for each in "xy"))
+
+    await finish(chat, workflow(buy))
+    assert effects == ["ship x", "ship y"]
+
+
+@pytest.mark.parametrize("setter", ["tool", "event", "both"])
+@rehearsed
+async def test_abort_rolls_back_only_the_saga_whose_agent_set_it(chat, setter):
+    async def cancel(tool_context):
+        tool_context.state["saga_abort"] = True
+        await asyncio.sleep(5)
+
+    class Canceller(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            yield Event(
+                author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, state={"saga_abort": "no"}
+            )
+
+    async def wait(callback_context):
+        await asyncio.sleep(1)
+        if setter == "both":
+            callback_context.session.state["saga_abort"] = True
+
+    canceller = Canceller(name="canceller") if setter == "event" else agent("canceller", ("cancel", {}), tool=cancel)
+    first = chat.sequence(step("a", lambda _: "1"), canceller, name="first")
+    others = [step("b", lambda _: "1"), agent("slow", before_agent_callback=wait), step("c", lambda _: "1")]
+    await chat.start(ParallelAgent(name="shop", sub_agents=[first, chat.sequence(*others, name="second")]))
+    assert sorted(effects) == ["a 1", "b 1", *(["undo a 1", "undo b 1"] if setter == "both" else ["c 1", "undo a 1"])]

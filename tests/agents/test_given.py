@@ -335,7 +335,7 @@ async def test_open_saga_does_not_commit_for_the_next_item_of_a_queue(chat):
     assert (status, effects, "its next item" in reason) == ("compensated", ["reserve x", "undo reserve x"], True)
 
 
-@pytest.mark.parametrize(("resume", "items"), [(True, "xyz"), ("rerun", "xyz"), (True, "xyx")])
+@pytest.mark.parametrize(("resume", "items"), [(True, "xyz"), ("rerun", "xyz")])
 @rehearsed
 async def test_item_skipped_for_the_first_of_two_ended_sagas_is_unproven(chat, resume, items):
     root = looping(chat.sequence(step("ship"), resume=resume), [], "item", midway=True, items=items)

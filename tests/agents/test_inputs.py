@@ -9,10 +9,12 @@ import pytest
 from google.adk.agents import BaseAgent, LoopAgent
 from google.adk.agents.run_config import RunConfig
 from google.adk.events import Event
+from google.adk.models.llm_response import LlmResponse
 from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.sessions.base_session_service import GetSessionConfig
 from google.adk.tools import AgentTool
 from google.adk.tools.base_toolset import BaseToolset
+from google.genai import types
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, field_serializer
 
 from amends.adk import saga_stage, saga_tool
@@ -346,3 +348,25 @@ async def test_exception_does_not_quote_a_secret(chat, reader):
     options = {"then": {"then": lambda state: [work(request(state))]}, "after_commit": {"after_commit": stages}}
     await chat.start(chat.sequence(holding("a"), *stages[: reader == "stage"], **options.get(reader, {})))
     assert ("ValueError" in str(chat.state), "token-" in str(chat.state).lower()) == (True, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reader", ["stage", "then"])
+@rehearsed
+async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
+    def pick(item: str, tool_context):
+        tool_context.state["item"] = item
+
+    def ship(state):
+        return Job(state["item"])
+
+    picker = agent("picker", ("pick", {"item": "x"}), tool=pick, output_key="item" if reader == "then" else None)
+    stages = [saga_stage(work, request=ship)] if reader == "stage" else []
+    await chat.start(chat.sequence(picker, *stages, then=None if stages else lambda state: [work(ship(state))]))
+    await chat.send("another", state_delta={"item": "y"}, until=lambda event: True)
+    second = chat.events[-1].invocation_id
+    await chat.runner().rewind_async(user_id="u", session_id="s", rewind_before_invocation_id=second)
+    nothing = LlmResponse(content=types.ModelContent([types.Part(text="Hm.", thought=True)]))
+    picker.before_model_callback = lambda callback_context, llm_request: nothing
+    status, reason = await chat.send("a third")
+    assert (status, "no agent wrote" in reason, len(effects)) == ("compensated", True, 1)

@@ -123,8 +123,8 @@ async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, 
     else:
         reasons = list(filter(None, chat.values("saga_reason")))
     if reasons:
-        assert "another value" in reasons[0]
-        assert loop is by_database or (resume == "rerun" and loop in READS)
+        assert ("may be a position" if loop is from_the_top else "another value") in reasons[0]
+        assert loop in (by_database, from_the_top) if resume is True else loop in (by_database, *READS)
     elif resume == "rerun" and loop in READS and effects != SHIPPED:  # It has declared that it starts from the top.
         assert (status in ("unproven", "running"), effects) == (True, SHIPPED[:2])
     else:
@@ -187,3 +187,20 @@ async def test_open_saga_does_not_commit_for_the_next_item_of_a_hidden_queue(cha
     status, reason = await finish(chat, app(lambda state: [{"item": queue.pop(0)}, sequence], sequence))
     assert (status, "another value" in reason) == ("compensated", True)
     assert effects == (["reserve x", "undo reserve x"] if has_read else ["charge", "undo charge"])
+
+
+@pytest.mark.parametrize(("items", "bought"), [("xxy", 1), ("xyx", 2), ("xxx", 2)])
+@pytest.mark.parametrize("position", ["index", "countdown", "done list"])
+@rehearsed
+async def test_loop_over_equal_items_is_refused_after_a_crash_between_sagas(chat, position, items, bought):
+    sequence, seen = chat.sequence(step("ship")), count(1)
+    values = {"index": [0, 1, 2, 3], "countdown": [3, 2, 1, 0], "done list": [[*items[:each]] for each in range(4)]}
+
+    def code(state):
+        for number in range(values[position].index(state["at"]), 3):
+            yield from ({"item": items[number]}, sequence, {"at": values[position][number + 1]})
+
+    await chat.seed({"at": values[position][0]})
+    with pytest.raises(AmendsError, match="'at' may be a position"):
+        await finish(chat, app(code, sequence), kill=lambda e: "at" in e.actions.state_delta and next(seen) == bought)
+    assert effects == [f"ship {each}" for each in items[:bought]]

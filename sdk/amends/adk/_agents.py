@@ -12,11 +12,13 @@ from google.genai import types
 
 from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._calls import unfinished_call
-from amends.adk._history import RESTORED, descendants
+from amends.adk._given import note_assigned
+from amends.adk._history import IN_SAGA, RESTORED, descendants
 from amends.adk._own_steps import judge_skipped, record_steps
 from amends.adk._past_events import Skipped, wrap_run_async
 from amends.adk._replays import check_overwritten, end_replay
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
+from amends.adk._run import CURRENT
 from amends.adk._state import record_plans
 from amends.adk._tool import declined
 from amends.adk._turns import endless_question
@@ -31,13 +33,15 @@ from amends.adk._watcher import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Sequence
+    from collections.abc import AsyncGenerator, Mapping, Sequence
 
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.invocation_context import InvocationContext
 
     from amends.adk._history import ToolCall
     from amends.adk._run import Run
+
+_ABORT = "saga_abort"
 
 
 class _AgentStates(dict[str, Any]):
@@ -242,12 +246,35 @@ def _intercept(run: Run, event: Event) -> bool:
     return bool(questions)
 
 
+def note_assignment(values: Mapping[str, object]) -> None:
+    """Keep an assignment to a `State` from the sagas that it is not meant for. They share the session's state."""
+    if (run := CURRENT.get()) is None:
+        note_assigned(values)
+    elif _ABORT in values and not run.is_decided:
+        run.abort_request, run.ctx.session.state[_ABORT] = values[_ABORT], None
+
+
+def _abort_request(run: Run) -> object:
+    """Return this saga's value of `saga_abort`. The session may have that of a concurrent saga."""
+    value, events = run.ctx.session.state.get(_ABORT), run.ctx.session.events
+    changes = [each for each in events if _ABORT in each.actions.state_delta]
+    if run.abort_request or not (value or any(each.actions.state_delta[_ABORT] for each in changes)):
+        return run.abort_request
+    own = [each for each in run.history.events() if _ABORT in each.actions.state_delta]
+    is_foreign = any(
+        IN_SAGA in (each.custom_metadata or {}) and each.actions.state_delta[_ABORT] == value for each in changes[-1:]
+    )
+    return (own and own[-1].actions.state_delta[_ABORT]) or (not is_foreign and value)
+
+
 async def _must_stop(run: Run, event: Event | None = None) -> bool:
     """Roll back if an event or the state says so, and return whether the run has failed."""
     failure = ended_invocation(run) if event is None else observe(run, event) or model_failure(event)
     if event is not None and event.long_running_tool_ids and not event.partial and run.cannot_pause:
         failure = failure or f"{event.author} paused, but {run.cannot_pause}"
-    requested = (event and event.actions.state_delta.get("saga_abort")) or run.ctx.session.state.get("saga_abort")
+    requested = (event and event.actions.state_delta.get(_ABORT)) or _abort_request(run)
+    if event and event.actions.state_delta.get(_ABORT):
+        event.custom_metadata = {**(event.custom_metadata or {}), IN_SAGA: True}
     if requested and not run.is_decided:
         failure = "saga_abort was set" if requested is True else str(requested)
     if run.ctx.is_aborted:

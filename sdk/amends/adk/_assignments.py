@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from google.adk.sessions.state import State
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
 
 @dataclass(slots=True, eq=False)
@@ -48,19 +48,21 @@ _OWN: ContextVar[Mapping[str, Assignment] | None] = ContextVar("amends_adk_assig
 
 
 @cache
-def watch_assignments() -> None:
-    """Install the wrappers. They change no state."""
+def watch_assignments(report: Callable[[Mapping[str, object]], None]) -> None:
+    """Install the wrappers, which also pass each assignment to `report`."""
     set_item, update = State.__setitem__, State.update
 
     @wraps(set_item)
     def setting(self: State, key: str, value: object) -> None:
         set_item(self, key, value)
         _note(self, {key: value})
+        report({key: value})
 
     @wraps(update)
     def updating(self: State, delta: dict[str, Any]) -> None:
         update(self, delta)
-        _note(self, {key: delta[key] for key in delta})
+        _note(self, values := {key: delta[key] for key in delta})
+        report(values)
 
     for name, wrapper in (("__setitem__", setting), ("update", updating)):
         setattr(State, name, wrapper)

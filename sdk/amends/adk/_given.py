@@ -13,14 +13,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from amends.adk._assignments import Assignment, take_assignments
-from amends.adk._history import GIVEN, is_parallel, is_within, writes
+from amends.adk._history import GIVEN, ancestors, is_parallel, is_within, writes
 from amends.adk._inputs import value_digest
 from amends.adk._outputs import UnknownValueError
 from amends.adk._reruns import ADVICE
+from amends.adk._restarts import is_custom
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Generator, Mapping
 
+    from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 NODE: ContextVar[Context | None] = ContextVar("amends_adk_node", default=None)
 """The last sequence that this task has started as a node. ADK gives `_run_async_impl` no access to its context."""
+CALLER: ContextVar[Context | None] = ContextVar("amends_adk_caller", default=None)
+"""The node or tool whose `run_node` call this task is in."""
 
 
 @dataclass(slots=True, eq=False)
@@ -82,7 +86,25 @@ def shown_results(ctx: InvocationContext) -> list[dict[str, Any]]:
     return cast("list[dict[str, Any]]", ctx.agent_states.setdefault("amends:given", {}).setdefault("shown", []))
 
 
-def _pending_above(node: Context, parents: list[Context]) -> dict[str, Any]:
+def note_assigned(values: Mapping[str, object]) -> None:
+    """Tell the running sagas that code outside them has assigned these values, perhaps for another saga."""
+    if caller := CALLER.get():
+        for each in caller.get_invocation_context().agent_states.get("amends:given", {}).get("entries", ()):
+            each.assigned.append(values)
+
+
+def _givers(ctx: InvocationContext) -> list[Context]:
+    """Return the nodes and tools above a sequence, unless a custom agent below them may have assigned other values."""
+    if node_of(ctx) or any(map(is_custom, ancestors(cast("BaseAgent", ctx.agent)))):
+        return nodes_above(ctx)
+    found, caller = list["Context"](), CALLER.get()
+    while caller and caller.session is ctx.session:
+        found.append(caller)
+        caller = caller.parent_ctx
+    return found
+
+
+def _pending_above(node: InvocationContext, parents: list[Context]) -> dict[str, Any]:
     """Return what the nodes and tools above a node have set. A parallel node may have replaced it in the session."""
     pending = dict[str, Any]()
     for parent in parents:
@@ -111,7 +133,8 @@ class Given:
 
     def __init__(self, ctx: InvocationContext) -> None:
         self._ctx, self._found = ctx, dict(ctx.session.state)
-        self._pending = _pending_above(node, nodes_above(ctx)) if (node := node_of(ctx)) else {}
+        self._parents, node = _givers(ctx), node_of(ctx)
+        self._pending = _pending_above(ctx, self._parents)
         self._call = next((each for each in _calls(node) if each.node is node), None) if node else None
         self._values = {**self._found, **self._of_own_branch(), **self._pending}
         self.assignments: dict[str, Assignment] = take_assignments(self._values)
@@ -129,11 +152,14 @@ class Given:
             or (not key.startswith(("user:", "app:")) and not (key in changes and _holds(changes[key], key, value)))
         }
         self._later: list[Given] = []
-        """The entries of parallel sequences since this one."""
+        """The entries of sequences on parallel branches or in other nodes since this one."""
+        self.assigned: list[Mapping[str, object]] = []
+        """What nodes and tools have assigned since this entry."""
         entries: list[Given] = ctx.agent_states.setdefault("amends:given", {}).setdefault("entries", [])
         for each in entries:
-            each._later += [self] if is_parallel(each._ctx.branch, ctx.branch) else []  # noqa: SLF001 - same class
-        entries += [self] if ctx.branch else []
+            is_beside = is_parallel(each._ctx.branch, ctx.branch) or each._ctx.node_path != ctx.node_path  # noqa: SLF001 - same class
+            each._later += [self] if is_beside else []  # noqa: SLF001 - same class
+        entries += [self] if ctx.branch or ctx.node_path else []
 
     def _of_own_branch(self) -> dict[str, Any]:
         """Return the values from this branch that a parallel branch has replaced."""
@@ -181,6 +207,17 @@ class Given:
     def has_changed(self, start: Event, key: str) -> bool:
         """Return whether this run was given another value than the saga began with."""
         return key in self.digests and self._recorded(start)["digests"].get(key) != self.digests[key]
+
+    def has_stepped(self, start: Event, key: str, limit: int) -> bool:
+        """Return whether an integer or a list's length has moved by 1 to `limit` since a saga began."""
+        value, began = self._values.get(key), self._recorded(start)["digests"].get(key)
+        if isinstance(value, list):
+            return 0 < abs(len(cast("list[object]", value)) - self.size_at(start, key)) <= limit
+        if type(value) is not int:
+            return False
+        if began is None:  # A loop counts from 0 or 1.
+            return 0 < value <= limit + 1
+        return any(value_digest(value + step) == began for step in range(-limit, limit + 1) if step)
 
     def at_start(self, start: Event, key: str) -> Any:
         """Return the value with which a saga began, from this run or from any event.
@@ -267,7 +304,8 @@ class Given:
         """Return whether the session has a value only because code outside the sequence has assigned it."""
         if any(each.has_unstored(key, value) for each in (self, *self._later)):
             return True
-        if any(key in each and each[key] is value for each in shown_results(self._ctx)):
+        assigned = (*self.assigned, *(each.actions.state_delta for each in self._parents))
+        if any(key in each and each[key] is value for each in (*assigned, *shown_results(self._ctx))):
             return True
         events = (each for each in self._ctx.session.events if each.invocation_id == self._ctx.invocation_id)
         # A parallel sequence restores its own values when it resumes.

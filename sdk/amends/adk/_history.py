@@ -61,6 +61,8 @@ ASSUMED = "amends.assumed"
 """On any event: an assumption about restarted code, which makes a commit unproven."""
 CONTINUES = "amends.continues"
 """On the event that reports an outcome: agents follow it."""
+IN_SAGA = "amends.in_saga"
+"""On an event that sets `saga_abort`: a saga's agent wrote it, so it is not meant for other sagas."""
 CLOSED = "amends.closed"
 """On a saga's first event: the earlier sagas whose unsent messages were sent, or reported as lost."""
 

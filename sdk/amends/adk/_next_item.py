@@ -106,6 +106,19 @@ class NextItem:
             f"{self._saga.saga_id} has used, so it may mean that saga or a new one: {advice}"
         )
 
+    def skipped_position(self) -> str:
+        """Return why a run's first entry cannot pass the saga: a loop may be at a later, equal item. Or return ""."""
+        if self._is_declared or not self._sagas[-1].ended or self._has_unused_answer():
+            return ""
+        keys = {key for each in self._outside if each.author in self._callers for key in each.actions.state_delta}
+        keys -= self._used  # `is_due` and `refusal` judge these.
+        steps = len(self._sagas) - self._sagas.index(self._saga)
+        names = ", ".join(repr(key) for key in sorted(keys) if self._given.has_stepped(self._saga.start, key, steps))
+        return names and (
+            f"the agent above {self._sequence.name} started again, and {names} may be a position past saga "
+            f"{self._saga.saga_id}, so it may mean that saga or a new one: {ADVICE}"
+        )
+
     def _has_changed(self, key: str) -> bool:
         """Return whether a key has another value as input. A later agent, for example, may just have cleared it."""
         if not self._given.has_changed(self._saga.start, key):

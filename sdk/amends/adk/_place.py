@@ -226,6 +226,7 @@ class Place:
                     chosen, is_guess = len(found), True
                 else:
                     self.refusal, self.given.replaced = self.refusal or item.refusal(), item.replaced()
+                    self.refusal = self.refusal or ("" if first else item.skipped_position())
                     is_guess |= item.is_unclear()
             entries["is_guess"] = entries.get("is_guess", is_guess)
             entries["position"] = self._position

@@ -2,6 +2,7 @@
 
 The session has those of the newest saga. That is another one if sagas run concurrently, or if restarted code returns to
 an earlier saga. ADK skips a finished node without any hook, so the first `SagaSequence` wraps `Context.run_node`.
+The wrapper also raises if ADK has skipped a saga that a tool asks for.
 """
 
 from __future__ import annotations
@@ -9,16 +10,19 @@ from __future__ import annotations
 from collections import Counter
 from contextvars import ContextVar
 from functools import cache, wraps
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.context import Context
+from google.adk.workflow import Workflow
 
-from amends.adk._given import shown_results
-from amends.adk._history import is_within
+from amends.adk._given import CALLER, shown_results
+from amends.adk._history import Link, is_within
 from amends.adk._run import CURRENT
 from amends.adk._state import output_keys
+from amends.errors import AmendsError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,8 +33,8 @@ if TYPE_CHECKING:
 RESULT_KEYS = ("saga_id", "saga_status", "saga_reason", "saga_unproven")
 
 _RUNS = WeakKeyDictionary[Context, Counter[str]]()
-_REPORTED: ContextVar[list[tuple[str, dict[str, Any]]] | None] = ContextVar("amends_adk_reported", default=None)
-"""The name and the results of each sequence that has ended below the current `run_node` call."""
+_REPORTED: ContextVar[list[tuple[str, dict[str, Any]]]] = ContextVar("amends_adk_reported")
+"""The name and the results of each sequence that has ended below the `run_node` call of `CALLER`."""
 
 
 def results_in(node: object, events: Iterable[Event]) -> dict[str, Any]:
@@ -44,25 +48,87 @@ def show_results(ctx: InvocationContext, name: str, results: dict[str, Any]) -> 
     """Put a saga's results into this run's copy of the state, now and when the enclosing `run_node` returns."""
     if "saga_status" not in results:
         return
-    state = ctx.session.state
-    changes = {key: each for key, each in ({"saga_after_error": None} | results).items() if state.get(key) is not each}
-    state.update(changes)
+    _show(ctx, {"saga_after_error": None} | results)
+    if (caller := CALLER.get()) and caller.session is ctx.session:  # A node can start a runner of its own.
+        _REPORTED.get().append((name, results))
+
+
+def _show(ctx: InvocationContext, values: dict[str, Any]) -> None:
+    changes = {key: each for key, each in values.items() if ctx.session.state.get(key) is not each}
+    ctx.session.state.update(changes)
     shown_results(ctx).append(changes)
-    if (reported := _REPORTED.get()) is not None:
-        reported.append((name, results))
+
+
+def _show_skipped(caller: Context, node: object, name: str, events: list[Event]) -> None:
+    """Show the results of a skipped node's saga, and the node's changes to the results that were shown before."""
+    ctx = caller.get_invocation_context()
+    if _has_saga(events):
+        show_results(ctx, name, results_in(node, events))
+    changes = {key: value for each in events for key, value in each.actions.state_delta.items()}
+    if changes := {key: changes[key] for each in shown_results(ctx) for key in each.keys() & changes.keys()}:
+        _show(ctx, changes)
+
+
+def _has_saga(events: list[Event]) -> bool:
+    return any({"saga_id", "saga_status", "saga_reason"} <= each.actions.state_delta.keys() for each in events)
+
+
+def _events_at(caller: Context, name: str, run_id: object) -> list[Event]:
+    events = (each for each in caller.session.events if each.invocation_id == caller.invocation_id)
+    return [each for each in events if is_within(each.node_info.path, f"{caller.node_path}/{name}@{run_id}", "/")]
+
+
+def _count_run(caller: Context, name: str) -> int:
+    runs = _RUNS.setdefault(caller, Counter())
+    runs[name] += 1
+    return runs[name]
+
+
+def _calling_tool(caller: Context) -> Context | None:
+    """Return the tool that is this caller, or has started it through function nodes."""
+    while not caller.function_call_id and caller.parent_ctx and not isinstance(caller.node, Workflow | BaseAgent):
+        caller = caller.parent_ctx
+    return caller if caller.function_call_id else None
+
+
+def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
+    """Return the events that an earlier run of a tool has left at this run's path, if they include a saga.
+
+    ADK gives all of a tool's runs one path. A sequence that the tool runs itself has a branch from `on_call_branch`.
+    """
+    is_sequence = isinstance(node, BaseAgent) and any(isinstance(each.parent_agent, Link) for each in node.sub_agents)
+    if (tool := _calling_tool(caller)) is None or (is_sequence and tool is caller):
+        return []
+    is_repeat, events = _count_run(tool, f"{caller.node_path}/{name}") > 1, _events_at(caller, name, 1)
+    if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):
+        return []
+    later = dropwhile(lambda each: each.id != events[-1].id, caller.session.events)
+    has_answered = any(each.author == tool.agent_name and each.get_function_responses() for each in later)
+    return events if is_repeat or has_answered else []
+
+
+def _check_ran(caller: Context, name: str, used: list[Event]) -> None:
+    """Raise `AmendsError` if a node has stored nothing but its end, because ADK took its run for an earlier one."""
+    added = _events_at(caller, name, 1)[len(used) :] if used else []
+    if used and not any(each.content or each.actions.state_delta or each.custom_metadata for each in added):
+        raise AmendsError(
+            f"ADK skipped the node {name}, because a tool has already run it in this invocation: "
+            "let the tool run the SagaSequence itself, or give each run a run_id"
+        )
 
 
 @cache
 def watch_nodes() -> None:
-    """Install the wrapper. It changes nothing unless the node has run a saga."""
+    """Install the wrapper. It changes nothing for a node without a saga."""
     run_node = Context.run_node
 
     @wraps(run_node)
     async def running(self: Context, node: Any, *arguments: Any, **options: Any) -> Any:
-        name, runs = str(getattr(node, "name", getattr(node, "__name__", ""))), _RUNS.setdefault(self, Counter())
-        runs[name] += not options.get("run_id")  # ADK numbers the other runs in this way.
-        path = f"{self.node_path}/{name}@{options.get('run_id') or runs[name]}"
-        token = _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]())
+        name, run_id = str(getattr(node, "name", getattr(node, "__name__", ""))), options.get("run_id")
+        used = [] if run_id else _used_by_tool(self, node, name)
+        if not (run_id or _calling_tool(self)) and self.attempt_count == 1:
+            run_id = _count_run(self, name)  # ADK's number. A tool's nodes and those of a retry have others.
+        caller, token = CALLER.set(self), _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]())
         try:
             output = await run_node(self, node, *arguments, **options)
         except BaseException as error:
@@ -70,15 +136,14 @@ def watch_nodes() -> None:
                 reported.clear()
             raise
         finally:
+            CALLER.reset(caller)
             _REPORTED.reset(token)
             for sequence, results in reported[-1:]:  # A node around the sequence may have changed its outputs since.
                 kept = {key: each for key, each in results.items() if sequence == name or key.startswith("saga_")}
                 show_results(self.get_invocation_context(), sequence, kept)
-        # A tool's nodes and those of a retry have other numbers.
-        if not (reported or CURRENT.get() or self.function_call_id) and self.attempt_count == 1:
-            events = (each for each in self.session.events if each.invocation_id == self.invocation_id)
-            below = (each for each in events if is_within(each.node_info.path, path, "/"))
-            show_results(self.get_invocation_context(), name, results_in(node, below))
+        _check_ran(self, name, used)
+        if run_id and "saga_status" in self.session.state and not (reported or CURRENT.get()):
+            _show_skipped(self, node, name, _events_at(self, name, run_id))
         return output
 
     setattr(Context, run_node.__name__, running)

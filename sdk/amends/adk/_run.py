@@ -124,6 +124,8 @@ class Run:
     restarts: Restarts = field(default_factory=Restarts)
     failure: Exception | str | None = None
     """The first reason to roll back. It is kept here because an ADK callback can swallow an exception."""
+    abort_request: object = None
+    """What its tools and callbacks have last assigned to `saga_abort`."""
     halted: bool = False
     """Whether the agents must stop at once to wait for the user."""
     turns: dict[tuple[str, str | None, str], Turn] = field(default_factory=dict[tuple[str, str | None, str], Turn])

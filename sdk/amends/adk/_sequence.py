@@ -26,7 +26,7 @@ from amends._client.handle import rollback_error
 from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
-from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
+from amends.adk._agents import asking, in_order, is_waiting, new_event, note_assignment, run_agents
 from amends.adk._append import serialize_appends
 from amends.adk._arguments import InvalidInputError, problems_in
 from amends.adk._assignments import watch_assignments
@@ -139,7 +139,7 @@ class SagaSequence(BaseAgent):
     def model_post_init(self, context: Any, /) -> None:
         """Adopt the agents that follow the outcome, and check the stages."""
         super().model_post_init(context)
-        watch_assignments()
+        watch_assignments(note_assignment)
         watch_nodes()
         for agent in (*self.after_commit, *self.after_rollback):
             if agent.parent_agent is not None:

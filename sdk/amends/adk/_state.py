@@ -18,7 +18,7 @@ from pydantic import PydanticUserError, TypeAdapter
 
 from amends.adk._arguments import without_fence
 from amends.adk._copies import Hidden, check_request, hidden_in
-from amends.adk._history import PLANS, STATE_KEYS, STEP, USER, ancestors, descendants, text_of, writes
+from amends.adk._history import PLANS, STATE_KEYS, STEP, USER, active_events, ancestors, descendants, text_of, writes
 from amends.adk._inputs import value_digest
 from amends.adk._masks import (
     declares_secret,
@@ -102,7 +102,7 @@ def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
     pending, seen = list(descendants(agents)), set[int]()
     while pending:
         agent = pending.pop()
-        tools: list[object] = [] if id(agent) in seen else getattr(agent, "tools", [])
+        tools: list[object] = [] if id(agent) in seen else getattr(agent, "tools", None) or []
         seen.add(id(agent))
         pending += descendants(each.agent for each in tools if isinstance(each, AgentTool))
         yield from (agent, *tools)
@@ -174,7 +174,7 @@ class FreshState(Mapping[str, Any]):
         sequence = run.sequence
         self._run, self._state, self._stage, self._root = run, ctx.session.state, stage, sequence.root_agent
         self._in_phase, self._in_saga = output_keys(run.agents), output_keys(sequence.sub_agents)
-        self._events = [*run.ctx.session.events, *_nested(run, ctx)]
+        self._events = [*active_events(run.ctx.session.events), *_nested(run, ctx)]
         invocation, whole = run.whole.invocation(), run.whole.events()
         before = invocation[: next(number for number, each in enumerate(invocation) if each.id == run.whole.first.id)]
         self._phase, self._whole = [*run.history.events(), *_nested(run, ctx)], [*whole, *_nested(run, ctx)]

@@ -399,7 +399,7 @@ def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
     text = "".join(part.text for part in parts if part.text and not part.thought)
     reruns.add(turns, *(fact(CODE, name, each) for each in prompt))
     reruns.add(turns, *(fact(MODEL, name, each) for each in calls or [text]))
-    acts = any(hasattr(each, "action") for each in getattr(turn.agent, "tools", ()))
+    acts = any(hasattr(each, "action") for each in getattr(turn.agent, "tools", None) or ())
     acts = acts or (name in turns and reruns.has_steps(name))
     if calls or (acts and not getattr(turn.agent, "output_key", None)):  # Its steps are its choice.
         return
