@@ -384,3 +384,11 @@ async def test_abort_rolls_back_only_the_saga_whose_agent_set_it(chat, setter):
     others = [step("b", lambda _: "1"), agent("slow", before_agent_callback=wait), step("c", lambda _: "1")]
     await chat.start(ParallelAgent(name="shop", sub_agents=[first, chat.sequence(*others, name="second")]))
     assert sorted(effects) == ["a 1", "b 1", *(["undo a 1", "undo b 1"] if setter == "both" else ["c 1", "undo a 1"])]
+
+
+@pytest.mark.parametrize("kind", ["graph", "function"])
+@rehearsed
+async def test_pause_of_a_parallel_call_does_not_cancel_a_saga_below_another_node(chat, kind):
+    inner = around(chat.sequence(step("reserve"), charge(), step("ship")), kind)
+    await finish(chat, clerk(inner, [[("place", {"items": each}) for each in "xy"]], has_ids=True))
+    assert sorted(effects) == ["charge", "charge", "reserve x", "reserve y", "ship x", "ship y"]

@@ -106,6 +106,7 @@ class Place:
         self.is_node, self._position = self._node is sequence, set[str]()
         tool = tool_above(node_of(ctx))
         self.is_called = tool is not None and (ctx.branch or "").endswith(f"@{tool.function_call_id}")
+        self._is_in_tool = any(each.function_call_id for each in nodes_above(ctx))
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
         self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
         self._active = active_events(ctx.session.events)
@@ -396,7 +397,7 @@ class Place:
         try:
             yield
         except (GeneratorExit, asyncio.CancelledError):
-            if self.is_called and not self.cannot_pause(False) and self._is_paused():
+            if self._is_in_tool and not self.cannot_pause(False) and self._is_paused():
                 saga.detach()
             with suppress(Exception):  # If the session cannot be read, the saga rolls back.
                 async with asyncio.timeout(CLEANUP_TIMEOUT_S):
