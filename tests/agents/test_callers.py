@@ -392,3 +392,17 @@ async def test_pause_of_a_parallel_call_does_not_cancel_a_saga_below_another_nod
     inner = around(chat.sequence(step("reserve"), charge(), step("ship")), kind)
     await finish(chat, clerk(inner, [[("place", {"items": each}) for each in "xy"]], has_ids=True))
     assert sorted(effects) == ["charge", "charge", "reserve x", "reserve y", "ship x", "ship y"]
+
+
+@rehearsed
+async def test_tool_that_asks_after_its_workflow_passes_that_saga(chat):
+    inner = around(chat.sequence(step("ship", lambda _: "x")), "graph")
+
+    async def place(tool_context):
+        await tool_context.run_node(inner)
+        if not tool_context.tool_confirmation:
+            tool_context.request_confirmation(hint="Send a receipt?")
+        return tool_context.state["saga_status"]
+
+    await finish(chat, LlmAgent(name="clerk", model=Model(calls=[("place", {})]), tools=[place]))
+    assert (effects, chat.responses()[-1]) == (["ship x"], {"result": "committed"})

@@ -103,8 +103,10 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
     if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):
         return []
     later = dropwhile(lambda each: each.id != events[-1].id, caller.session.events)
-    has_answered = any(each.author == tool.agent_name and each.get_function_responses() for each in later)
-    return events if is_repeat or has_answered else []
+    answered = {one.id for each in later if each.author == tool.agent_name for one in each.get_function_responses()}
+    # A call that has asked for a confirmation has a response too, and ADK replays it.
+    is_new_call = answered and not (tool.tool_confirmation and tool.function_call_id in answered)
+    return events if is_repeat or is_new_call else []
 
 
 def _check_ran(caller: Context, name: str, used: list[Event]) -> None:
