@@ -13,8 +13,7 @@ from google.genai import types
 from amends import AmendsError
 from amends.adk import saga_stage
 from tests.agents.chat import Job, Model, agent, effects, hooks, rehearsed, work
-from tests.agents.test_given import calling, charge, finish, order, placing, step
-from tests.agents.test_parents import app
+from tests.agents.test_given import calling, charge, custom, finish, order, placing, step
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +40,7 @@ async def test_restarted_parent_gets_the_status_of_each_of_two_sequences(chat, p
         yield asker
 
     await chat.seed({"item": "rejected"})
-    await finish(chat, app(code, primary, fallback, asker))
+    await finish(chat, custom(code, primary, fallback, asker))
     assert (told[-2:], effects.count("ship y")) == (["compensated", "committed"], 1)
 
 
@@ -202,7 +201,7 @@ async def test_order_counter_is_no_position_if_a_later_agent_has_paused(chat, re
         yield from ({"item": f"order {number}"}, sequence, {"orders": number}, asker)
 
     with pytest.raises(AmendsError, match="it may mean that saga or a new one"):
-        await finish(chat, app(code, sequence, asker))
+        await finish(chat, custom(code, sequence, asker))
     assert effects == ["ship order 1"]
 
 
@@ -218,7 +217,7 @@ async def test_order_counter_is_no_position_if_a_later_agent_has_paused(chat, re
 @rehearsed
 async def test_open_saga_has_no_plain_commit_for_another_value(chat, resume, items, status):
     sequence, runs = order(chat, resume=resume), count()
-    outcome = await finish(chat, app(lambda state: [{"item": items[next(runs)]}, sequence], sequence))
+    outcome = await finish(chat, custom(lambda state: [{"item": items[next(runs)]}, sequence], sequence))
     assert (outcome[0], f"ship {items[0]}" in effects) == (status, status == "unproven")
 
 
@@ -232,10 +231,10 @@ async def test_loop_with_a_counter_and_equal_items_buys_each_once(chat, is_midwa
             yield from ({"item": items[number]}, sequence, {"done": max(number + 1, state.get("done", 0))})
 
     if is_midway:
-        await finish(chat, app(code, sequence))
+        await finish(chat, custom(code, sequence))
     else:
         with pytest.raises(AmendsError, match="may have started again from the top"):
-            await finish(chat, app(code, sequence))
+            await finish(chat, custom(code, sequence))
     assert [each for each in effects if each != "charge"] == [f"ship {each}" for each in items]
 
 

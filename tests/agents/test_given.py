@@ -233,13 +233,14 @@ async def test_session_does_not_store_an_assigned_or_temporary_value(chat):
 
 
 def custom(code, *children):
-    """Return an app whose custom agent runs the agents, and stores the state changes, that `code` yields."""
+    """Return an app whose custom agent runs the agents, and stores the texts and changes, that `code` yields."""
 
     class Custom(BaseAgent):
         async def _run_async_impl(self, ctx):
             for each in code(ctx.session.state):
-                if isinstance(each, dict):
-                    yield Event(author=self.name, invocation_id=ctx.invocation_id, state=each)
+                if not isinstance(each, BaseAgent):
+                    fields = {"state": each} if isinstance(each, dict) else {"content": types.ModelContent(each)}
+                    yield Event(author=self.name, invocation_id=ctx.invocation_id, **fields)
                     continue
                 is_paused = False
                 async for event in each.run_async(ctx):

@@ -4,14 +4,11 @@ from itertools import count
 from uuid import uuid4
 
 import pytest
-from google.adk.agents import BaseAgent, SequentialAgent
-from google.adk.events import Event
-from google.genai import types
 
 from amends import AmendsError
 from amends.adk import saga_stage
 from tests.agents.chat import Job, agent, effects, rehearsed, work
-from tests.agents.test_given import charge, finish, step
+from tests.agents.test_given import charge, custom, finish, step
 
 pytestmark = pytest.mark.slow
 ITEMS = ["x", "y", "z"]
@@ -21,26 +18,6 @@ DATABASE = set()
 @pytest.fixture(autouse=True)
 def empty_database():
     DATABASE.clear()
-
-
-def app(code, *children):
-    """Return an app whose custom agent runs the agents, and stores the texts and changes, that `code` yields."""
-
-    class Parent(BaseAgent):
-        async def _run_async_impl(self, ctx):
-            for each in code(ctx.session.state):
-                if not isinstance(each, BaseAgent):
-                    fields = {"state": each} if isinstance(each, dict) else {"content": types.ModelContent(each)}
-                    yield Event(author=self.name, invocation_id=ctx.invocation_id, **fields)
-                    continue
-                is_paused = False
-                async for event in each.run_async(ctx):
-                    yield event
-                    is_paused |= ctx.should_pause_invocation(event)
-                if is_paused:
-                    return
-
-    return SequentialAgent(name="shop", sub_agents=[Parent(name="buyer", sub_agents=list(children))])
 
 
 def by_index(state, body):
@@ -98,7 +75,7 @@ def shipping(chat, loop, **options):
 async def test_loop_that_asks_before_each_saga_continues_with_its_next_item(chat, loop):
     sequence, askers = shipping(chat, loop), [agent(f"asker_{each}", ("sign", {})) for each in ITEMS]
     await chat.seed({"queue": ITEMS})
-    await finish(chat, app(lambda state: loop(state, lambda number: [askers[number], sequence]), sequence, *askers))
+    await finish(chat, custom(lambda state: loop(state, lambda number: [askers[number], sequence]), sequence, *askers))
     assert effects == [effect for each in SHIPPED for effect in ("sign", each)]
 
 
@@ -115,7 +92,7 @@ def crash_points():
 async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, resume):
     sequence, seen = shipping(chat, loop, resume=resume), count(1)
     await chat.seed({"queue": ITEMS})
-    root = app(lambda state: loop(state, lambda _: [sequence]), sequence)
+    root = custom(lambda state: loop(state, lambda _: [sequence]), sequence)
     try:
         status, _ = await finish(chat, root, kill=lambda event: next(seen) == number)
     except AmendsError as error:
@@ -145,7 +122,7 @@ async def test_parent_whose_position_is_hidden_is_refused_another_item(chat, rea
 
     with pytest.raises(AmendsError, match="it may mean that saga or a new one"):
         await finish(
-            chat, app(code, sequence), kill=lambda each: each.actions.state_delta.get("saga_status") == "committed"
+            chat, custom(code, sequence), kill=lambda each: each.actions.state_delta.get("saga_status") == "committed"
         )
     assert effects == ["ship x"]
 
@@ -162,7 +139,7 @@ async def test_changed_value_after_a_later_pause_needs_a_declaration_and_never_p
         yield from (sequence, {"orders": 1} | ({"order": []} if change == "emptied cart" else {}), asker)
 
     await chat.seed({"order": ["x"]})
-    root = app(code, planner, sequence, asker)
+    root = custom(code, planner, sequence, asker)
     if resume is True:
         with pytest.raises(AmendsError, match=r"another value of 'order'.*resume=\"rerun\""):
             await finish(chat, root)
@@ -176,7 +153,7 @@ async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
     sequence, asker = chat.sequence(step("ship")), agent("asker", ("sign", {}))
     clearer = agent("clearer", says=["none", "none"], output_key="item")
     await chat.seed({"item": "x"})
-    status, _ = await finish(chat, app(lambda state: [sequence, clearer, asker], sequence, clearer, asker))
+    status, _ = await finish(chat, custom(lambda state: [sequence, clearer, asker], sequence, clearer, asker))
     assert (status, effects) == ("committed", ["ship x", "sign"])
 
 
@@ -184,7 +161,7 @@ async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
 @rehearsed
 async def test_open_saga_does_not_commit_for_the_next_item_of_a_hidden_queue(chat, has_read):
     sequence, queue = chat.sequence(*[step("reserve")] * has_read, charge(), step("ship")), [*ITEMS]
-    status, reason = await finish(chat, app(lambda state: [{"item": queue.pop(0)}, sequence], sequence))
+    status, reason = await finish(chat, custom(lambda state: [{"item": queue.pop(0)}, sequence], sequence))
     assert (status, "another value" in reason) == ("compensated", True)
     assert effects == (["reserve x", "undo reserve x"] if has_read else ["charge", "undo charge"])
 
@@ -202,5 +179,7 @@ async def test_loop_over_equal_items_is_refused_after_a_crash_between_sagas(chat
 
     await chat.seed({"at": values[position][0]})
     with pytest.raises(AmendsError, match="'at' may be a position"):
-        await finish(chat, app(code, sequence), kill=lambda e: "at" in e.actions.state_delta and next(seen) == bought)
+        await finish(
+            chat, custom(code, sequence), kill=lambda e: "at" in e.actions.state_delta and next(seen) == bought
+        )
     assert effects == [f"ship {each}" for each in items[:bought]]
