@@ -1,4 +1,4 @@
-"""A saga commits only if each stage that asked was approved and has run."""
+"""A saga commits only if each stage or tool that asked was approved and has run."""
 
 import asyncio
 from contextlib import suppress
@@ -138,3 +138,14 @@ async def test_run_that_is_replaced_before_its_abort_still_rolls_back(chat):
     taken = []
     root = chat.sequence(stage("a"), agent("only", before_agent_callback=take_over_and_fail))
     assert ((await chat.start(root, True))[0], effects) == ("compensated", ["a", "undo a"])
+
+
+@rehearsed
+async def test_tool_that_a_callback_answers_after_its_approval_rolls_back(chat):
+    def cached(tool, args, tool_context):
+        return {"status": "cached"} if tool_context.tool_confirmation else None
+
+    buyer = agent("buyer", "reserve", ("confirm", {"name": "charge"}), before_tool_callback=cached)
+    await chat.start(chat.sequence(buyer), True)
+    status, reason = await chat.answer(0)
+    assert (status, "was approved, but" in reason, effects) == ("compensated", True, ["reserve", "undo reserve"])

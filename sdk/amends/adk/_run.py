@@ -147,6 +147,8 @@ class Run:
     """The state keys that this run's stages, `pivot` and `then` have asked for."""
     raised: set[tuple[str, str | None]] = field(default_factory=set[tuple[str, str | None]])
     """The agent and id of each tool call that has raised an exception. A custom agent can handle it."""
+    reached: set[tuple[str, str | None]] = field(default_factory=set[tuple[str, str | None]])
+    """The agent and id of each call that has reached its `saga_tool`. A callback can answer in the tool's place."""
     adopted: dict[str, BaseAgent] = field(default_factory=dict[str, "BaseAgent"])
     """The agents outside `sub_agents` that this run has reached, and those below them."""
     started: dict[int, BaseAgent] = field(default_factory=dict[int, "BaseAgent"])

@@ -106,6 +106,7 @@ class SagaTool(BaseTool):
 
     async def run_async(self, *, args: dict[str, Any], tool_context: ToolContext) -> Any:
         run, confirmation = current_run(), tool_context.tool_confirmation
+        run.reached.add((tool_context.agent_name, tool_context.function_call_id))
         turn = run.turn_of(tool_context)
         request = Request(
             self.action,

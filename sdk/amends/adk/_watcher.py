@@ -218,6 +218,9 @@ class Watcher(BasePlugin):
             output = await _run_task(run, cast("AgentTool", tool).agent, tool_args, tool_context)
         if reason := _delegation_failure(run, tool, tool_context, result):
             await run.fail(reason)
+        confirmation, call = tool_context.tool_confirmation, (tool_context.agent_name, tool_context.function_call_id)
+        if isinstance(tool, SagaTool) and confirmation and confirmation.confirmed and call not in run.reached:
+            await run.fail(f"{tool.name} was approved, but a callback or a plugin skipped it")
         return output
 
 
