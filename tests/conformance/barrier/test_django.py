@@ -1,5 +1,6 @@
 """What ordinary Django code does behind the barrier: the outcome is true, or the call is refused with a reason."""
 
+import asyncio
 import inspect
 import sqlite3
 import threading
@@ -19,6 +20,8 @@ from sqlalchemy import text
 import amends.django
 from amends import ParticipantServer, Rejected
 from amends.django import BarrierUseError
+from amends.participant._dispatch import django_connections
+from amends.participant._dispatch.concurrency import HandlerThreads
 from tests.support.barrier.django_rig import DjangoBarred, DjangoSession, django_rig_at
 from tests.support.barrier.stage import NO_COORDINATOR, Handlers, Step, called, rig_at, staged, write_effect
 from tests.support.django_app import django_database, in_thread
@@ -399,3 +402,21 @@ async def test_a_leaked_transaction_does_not_reach_the_next_call(sqlite_url):
     async with django_rig_at(sqlite_url) as rig:
         await call_with(rig, leak, calls=2)
         assert (found, rig.effects()) == ([False, False], [])
+
+
+async def test_handler_that_outlives_its_server_closes_its_connection(tmp_path):
+    threads, opened, may_end = HandlerThreads(1), [], threading.Event()
+
+    async def handle():
+        with django_connections.around_sync_call():
+            connections[alias].ensure_connection()
+            opened.append(connections[alias])
+            may_end.wait(30)
+
+    async with django_database(f"sqlite:///{tmp_path / 'db'}") as alias:
+        running = asyncio.create_task(threads.run(handle(), abandoned=lambda: None))
+        await eventually(lambda: opened, what="the handler has connected")
+        threads.close()
+        may_end.set()
+        await running
+        assert opened[0].connection is None

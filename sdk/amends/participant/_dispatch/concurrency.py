@@ -192,6 +192,7 @@ class HandlerThreads:
 
     def __init__(self, count: int, *, pool_class: Callable[..., Executor] = ThreadPool) -> None:
         self._pool = pool_class(count, thread_name_prefix="amends-handler")
+        self._is_closed = False
 
     async def run(self, work: Coroutine[Any, Any, T], *, abandoned: Callable[[], None]) -> T:
         """Run a coroutine in a thread with a copy of the current context variables.
@@ -204,7 +205,7 @@ class HandlerThreads:
             CancelledError: the caller was cancelled. By then `work` has finished or will never start.
         """
         try:
-            submitted = self._pool.submit(contextvars.copy_context().run, run_sync, work)
+            submitted = self._pool.submit(contextvars.copy_context().run, self._run_in_thread, work)
         except RuntimeError:  # closed
             work.close()
             raise
@@ -223,8 +224,16 @@ class HandlerThreads:
 
     def close(self) -> None:
         """Drop queued work and accept no more. Running handlers continue."""
+        self._is_closed = True
         self._pool.shutdown(wait=False, cancel_futures=True)
         django_connections.close_idle()
+
+    def _run_in_thread(self, work: Coroutine[Any, Any, T]) -> T:
+        try:
+            return run_sync(work)
+        finally:
+            if self._is_closed:  # This thread ends now, and `close` could not reach its connections.
+                django_connections.close_idle()
 
 
 def run_sync(work: Coroutine[Any, Any, T]) -> T:
