@@ -12,8 +12,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
+from google.adk.agents.context import Context
+from google.adk.events import Event, EventActions
+
 from amends.adk._assignments import Assignment, take_assignments
-from amends.adk._history import GIVEN, ancestors, is_parallel, is_within, writes
+from amends.adk._history import GIVEN, active_events, ancestors, is_parallel, is_within, writes
 from amends.adk._inputs import value_digest
 from amends.adk._outputs import UnknownValueError
 from amends.adk._reruns import ADVICE
@@ -23,9 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Mapping
 
     from google.adk.agents.base_agent import BaseAgent
-    from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
-    from google.adk.events import Event
 
 
 NODE: ContextVar[Context | None] = ContextVar("amends_adk_node", default=None)
@@ -81,6 +82,22 @@ def nodes_above(ctx: InvocationContext) -> list[Context]:
     return found
 
 
+def calling_tools(ctx: InvocationContext) -> list[Context]:
+    """Return the contexts of the `AgentTool` calls around an invocation, outermost first."""
+    tool = getattr(ctx.artifact_service, "tool_context", None)  # ADK forwards the artifacts to it.
+    return [*calling_tools(tool.get_invocation_context()), tool] if isinstance(tool, Context) else []
+
+
+def _outer_events(ctx: InvocationContext) -> list[Event]:
+    """Return the events that wrote an `AgentTool`'s copy of the state. Its callers' invocations count as its own."""
+    earlier, current = list[Event](), list[Event]()
+    for tool in calling_tools(ctx):
+        for event in (each for each in active_events(tool.session.events) if each.actions.state_delta):
+            (current if event.invocation_id == tool.invocation_id else earlier).append(event)
+        current.append(Event(author=tool.agent_name, actions=EventActions(state_delta={**tool.actions.state_delta})))
+    return [*earlier, *(each.model_copy(update={"invocation_id": ctx.invocation_id}) for each in current)]
+
+
 def shown_results(ctx: InvocationContext) -> list[dict[str, Any]]:
     """Return the results of ended sagas that this call of the runner has put back into the state."""
     return cast("list[dict[str, Any]]", ctx.agent_states.setdefault("amends:given", {}).setdefault("shown", []))
@@ -128,6 +145,7 @@ class Given:
     Attributes:
         digests: The digest of each value.
         assignments: The assignments behind the values that a node, a tool or a callback has set.
+        outer: Inside an `AgentTool`, the events that wrote the state in the sessions of its callers.
         replaced: The keys in which a restarted custom agent may have given an open saga another item.
     """
 
@@ -144,7 +162,8 @@ class Given:
         if self._call:
             self._call.given = self._call.given or self
         self.digests = {key: value_digest(value) for key, value in self._values.items()}
-        changes = {key: each for each in ctx.session.events for key in each.actions.state_delta}
+        self.outer = _outer_events(ctx)
+        changes = {key: each for each in (*self.outer, *ctx.session.events) for key in each.actions.state_delta}
         self._unstored = {
             key
             for key, value in self._values.items()

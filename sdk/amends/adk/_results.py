@@ -23,6 +23,7 @@ from amends.adk._history import Link, is_within
 from amends.adk._run import CURRENT
 from amends.adk._state import output_keys
 from amends.errors import AmendsError
+from amends.results import Committed, Compensated, CompensationFailed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -30,11 +31,23 @@ if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
 
+Outcome = Committed[None] | Compensated | CompensationFailed
+STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
 RESULT_KEYS = ("saga_id", "saga_status", "saga_reason", "saga_unproven")
 
 _RUNS = WeakKeyDictionary[Context, Counter[str]]()
 _REPORTED: ContextVar[list[tuple[str, dict[str, Any]]]] = ContextVar("amends_adk_reported")
 """The name and the results of each sequence that has ended below the `run_node` call of `CALLER`."""
+
+
+def outcome_state(outcome: Outcome, reason: str) -> dict[str, Any]:
+    return {
+        "saga_id": outcome.saga_id,
+        "saga_status": STATUSES[type(outcome)],
+        "saga_reason": reason,
+        "saga_unproven": not isinstance(outcome, CompensationFailed) and outcome.unproven,
+        "saga_abort": None,
+    }
 
 
 def results_in(node: object, events: Iterable[Event]) -> dict[str, Any]:

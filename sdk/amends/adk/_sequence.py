@@ -47,6 +47,7 @@ from amends.adk._history import (
     tool_calls,
 )
 from amends.adk._metadata import keep_metadata
+from amends.adk._outer_call import OuterCall, result_for_schema
 from amends.adk._own_steps import (
     assume,
     hide_records,
@@ -59,7 +60,7 @@ from amends.adk._own_steps import (
 from amends.adk._place import Place, on_call_branch, tool_above
 from amends.adk._reruns import ADVICE
 from amends.adk._restarts import is_custom
-from amends.adk._results import RESULT_KEYS, results_in, show_results, watch_nodes
+from amends.adk._results import RESULT_KEYS, STATUSES, Outcome, outcome_state, results_in, show_results, watch_nodes
 from amends.adk._resume import load_invocation, reload_session
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
@@ -81,9 +82,6 @@ from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Saga
 
 log = logging.getLogger("amends.adk")
-
-Outcome = Committed[None] | Compensated | CompensationFailed
-STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
 
 _RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
 """How the step of a `saga_tool` ends in earlier releases."""
@@ -251,25 +249,47 @@ class SagaSequence(BaseAgent):
             for saga_id in place.rewound():
                 with suppress(AmendsError):  # It has ended, or its idle timeout will end it.
                     await client.abort(saga_id, "the session was rewound")
-            start = self._start(ctx, place, record)
+            saga_id = record.saga_id if record else place.new_saga_id()
+            if record is None and (call := OuterCall.around(self, ctx)):
+                steps, outcome = await call.find_saga(client, partial(self._open, ctx, client))
+                if outcome is not None:
+                    yield call.repeat_outcome(steps, outcome)
+                    return
+                saga_id = steps.saga.saga_id
+            start = self._start(ctx, place, record, saga_id)
             if record is None:
                 await self._send_unsent(ctx, client, place, start, live=live)
-            before = ctx.session.model_copy(update={"events": [*ctx.session.events], "state": {**ctx.session.state}})
-            for takeovers_left in reversed(range(MAX_TAKEOVERS + 1)):
-                try:
-                    async with aclosing(self._drive(ctx, client, place, record, start, live=live)) as events:
-                        async for event in events:
-                            place.known.add(event.id)
-                            yield event
-                except DriverReplacedError:
-                    # Of two concurrent runs, the one that opened the saga last may be unable to write to the session.
-                    if not (takeovers_left and ctx.is_resumable) or await place.is_superseded():
-                        raise
-                    await reload_session(ctx, before)
-                    place = place.reloaded(ctx)
-                    record = place.records[-1] if place.records and not place.records[-1].ended else None
-                else:
-                    return
+            async with aclosing(self._take_over(ctx, client, place, record, start, live=live)) as events:
+                async for event in events:
+                    yield event
+
+    async def _take_over(
+        self,
+        ctx: InvocationContext,
+        client: SagaClient,
+        place: Place,
+        record: Record | None,
+        start: Event,
+        *,
+        live: bool,
+    ) -> AsyncGenerator[Event]:
+        """Drive the saga, and take it back from a concurrent run that cannot continue it."""
+        before = ctx.session.model_copy(update={"events": [*ctx.session.events], "state": {**ctx.session.state}})
+        for takeovers_left in reversed(range(MAX_TAKEOVERS + 1)):
+            try:
+                async with aclosing(self._drive(ctx, client, place, record, start, live=live)) as events:
+                    async for event in events:
+                        place.known.add(event.id)
+                        yield event
+            except DriverReplacedError:
+                # Of two concurrent runs, the one that opened the saga last may be unable to write to the session.
+                if not (takeovers_left and ctx.is_resumable) or await place.is_superseded():
+                    raise
+                await reload_session(ctx, before)
+                place = place.reloaded(ctx)
+                record = place.records[-1] if place.records and not place.records[-1].ended else None
+            else:
+                return
 
     def _connect(self) -> AbstractAsyncContextManager[SagaClient]:
         return SagaClient(self.coordinator) if isinstance(self.coordinator, str) else nullcontext(self.coordinator)
@@ -376,10 +396,9 @@ class SagaSequence(BaseAgent):
             resume=self.resume,
         )
 
-    def _start(self, ctx: InvocationContext, place: Place, record: Record | None) -> Event:
+    def _start(self, ctx: InvocationContext, place: Place, record: Record | None, saga_id: str) -> Event:
         if record is None and place.is_lost_in_a_crash:
             log.warning(_INSIDE_NODE, self.name)
-        saga_id = record.saga_id if record else place.new_saga_id()
         given = (record and (record.start.custom_metadata or {}).get(GIVEN)) or place.given_metadata()
         state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
         state |= {"saga_unproven": False} if ctx.session.state.get("saga_unproven") else {}
@@ -482,15 +501,10 @@ class SagaSequence(BaseAgent):
         agents = {"committed": self.after_commit, "compensated": self.after_rollback}.get(status, [])
         decision = record.decision if record else None
         reason = decision.actions.state_delta["saga_reason"] if decision else _reason(run, outcome, error)
-        state: dict[str, Any] = {
-            "saga_id": outcome.saga_id,
-            "saga_status": status,
-            "saga_reason": reason,
-            "saga_unproven": not isinstance(outcome, CompensationFailed) and outcome.unproven,
-            "saga_abort": None,
-        }
+        state = outcome_state(outcome, reason)
         # Otherwise the conversation would end with an agent's claim of success.
-        content = types.ModelContent(f"Saga {status.replace('_', ' ')}: {reason}") if reason and not decision else None
+        summary = reason and f"Saga {status.replace('_', ' ')}: {reason}"
+        content = types.ModelContent(summary) if reason and not decision else None
         for scope in _open_tasks(run) if reason and not decision else ():  # ADK would send them the next message.
             yield new_event(ctx, isolation_scope=scope, error_code="SAGA_ROLLED_BACK", error_message=reason)
         if decision and not ctx.is_resumable and (why := cannot_repeat(agents)):
@@ -517,16 +531,22 @@ class SagaSequence(BaseAgent):
         last.content, last.actions.route = content, status if place.is_node and not raises else None
         yield last
         own = run.whole.events()
+        if result := result_for_schema(self, ctx, own, summary):
+            yield result
         show_results(ctx, self.name, {key: run.given.own_value(key, own) for key in results_in(self, own)})
         if raises and not isinstance(outcome, Committed):
-            if error and isinstance(outcome, CompensationFailed) and not hasattr(error, "__notes__"):
-                error.add_note(str(rollback_error(outcome)))
-            raise error if error and not isinstance(error, SagaNotRunningError) else rollback_error(outcome)
+            raise _error_of(outcome, error)
 
     def _end(self, ctx: InvocationContext, state: dict[str, Any]) -> Event:
         if ctx.is_resumable:
             ctx.set_agent_state(self.name, end_of_agent=True)
         return new_event(ctx, EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None))
+
+
+def _error_of(outcome: Compensated | CompensationFailed, error: Exception | None) -> Exception:
+    if error and isinstance(outcome, CompensationFailed) and not hasattr(error, "__notes__"):
+        error.add_note(str(rollback_error(outcome)))
+    return error if error and not isinstance(error, SagaNotRunningError) else rollback_error(outcome)
 
 
 def _nested_after_outcome(sequence: BaseAgent) -> DefinitionError:

@@ -31,8 +31,8 @@ from amends.adk._replays import replay
 from amends.adk._reruns import ADVICE, CODE, SAME_ITEMS, fact
 from amends.adk._restarts import custom_children
 from amends.adk._run import Run, current_run, labels_of
-from amends.adk._state import FreshState, StaleInputError, is_run_of
-from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
+from amends.adk._state import FreshState, StaleInputError, is_run_of, output_keys
+from amends.adk._steps import Action, Request, Result, Steps, call_of, digest, read_saga, slug, stage_digest
 from amends.adk._turns import assume_sent, cancel_turn, note_replay, reuse_step
 from amends.adk._values import canonical
 from amends.errors import AmendsError, DefinitionError, DriverReplacedError, SagaNotRunningError
@@ -317,6 +317,18 @@ class SagaStage(BaseAgent):
                     return Result(
                         saga_id, unpack(intent.response, method.response, f"the response of stage {self.name}")
                     )
+
+
+def recorded_outputs(agents: list[BaseAgent], steps: Steps, ctx: InvocationContext) -> dict[str, Any]:
+    """Return the agents' outputs as the ledger has them. A lost one is None, so that no earlier order's remains."""
+    results = {call_of(name): Result(name, response) for name, response in steps.responses().items()}
+    state: dict[str, Any] = {}
+    for agent in agents:
+        state |= {key: None for key in output_keys([agent]) if not key.startswith(("user:", "app:"))}
+        result = results.get(stage_digest(agent.name, ctx.branch or "", 0))
+        if isinstance(agent, SagaStage) and agent.output_key and result:
+            state |= output_delta(agent.output_key, result, ctx.session.state)
+    return state
 
 
 def _without(run: Run, dropped: set[str]) -> Run:

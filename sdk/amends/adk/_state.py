@@ -18,6 +18,7 @@ from pydantic import PydanticUserError, TypeAdapter
 
 from amends.adk._arguments import without_fence
 from amends.adk._copies import Hidden, check_request, hidden_in
+from amends.adk._given import calling_tools
 from amends.adk._history import PLANS, STATE_KEYS, STEP, USER, active_events, ancestors, descendants, text_of, writes
 from amends.adk._inputs import value_digest
 from amends.adk._masks import (
@@ -174,9 +175,10 @@ class FreshState(Mapping[str, Any]):
         sequence = run.sequence
         self._run, self._state, self._stage, self._root = run, ctx.session.state, stage, sequence.root_agent
         self._in_phase, self._in_saga = output_keys(run.agents), output_keys(sequence.sub_agents)
-        self._events = [*active_events(run.ctx.session.events), *_nested(run, ctx)]
+        self._events = [*run.given.outer, *active_events(run.ctx.session.events), *_nested(run, ctx)]
         invocation, whole = run.whole.invocation(), run.whole.events()
         before = invocation[: next(number for number, each in enumerate(invocation) if each.id == run.whole.first.id)]
+        before[:0] = (each for each in run.given.outer if each.invocation_id == run.whole.first.invocation_id)
         self._phase, self._whole = [*run.history.events(), *_nested(run, ctx)], [*whole, *_nested(run, ctx)]
         self._before, self._all, self._invocation = before, [*before, *self._whole], run.whole.first.invocation_id
         self._given, self._start = run.given, run.whole.first
@@ -238,7 +240,9 @@ class FreshState(Mapping[str, Any]):
     @cached_property
     def _agents(self) -> list[object]:
         run = self._run
-        found = list(_writers([*run.started.values(), *run.agents, *run.adopted.values(), self._root]))
+        callers = (each.get_invocation_context().agent for each in calling_tools(run.ctx))
+        roots = [self._root, *(each.root_agent for each in callers if isinstance(each, BaseAgent))]
+        found = list(_writers([*run.started.values(), *run.agents, *run.adopted.values(), *roots]))
         return [*found, *_writers(_held(found))]
 
     def _author(self, event: Event) -> object:
@@ -309,6 +313,7 @@ class FreshState(Mapping[str, Any]):
                 raise UnknownValueError(key, "a later invocation has replaced its initial value")
             raise StaleInputError(f"only a later invocation wrote the state key {key!r}")
         is_default = write in self._before and self._run.sequence.find_sub_agent(write.author) is None
+        is_default &= "saga_status" not in write.actions.state_delta  # An `AgentTool` forwards a saga's outputs.
         if write.author != USER and not is_default and (is_output or self._stage is not None):
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
         return write.actions.state_delta[key]
