@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import secrets
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -52,6 +53,13 @@ def _lower_case(value: object) -> object:
     return value.strip().lower() if isinstance(value, str) else value
 
 
+def _expand_compact_time(value: object) -> object:
+    """Rewrite YYYYMMDD[hhmm[ss]], which Pydantic would read as a Unix time in the last century or after 2600."""
+    if found := re.fullmatch(r"(2\d{3})(\d\d)(\d\d)(?:(\d\d)(\d\d)(\d\d)?)?", str(value)):
+        return "{}-{}-{}T{}:{}:{}Z".format(*found.groups("00"))
+    return value
+
+
 Names = Annotated[tuple[Annotated[str, Field(min_length=1)], ...], BeforeValidator(_as_list)]
 
 
@@ -71,7 +79,7 @@ class Entry(BaseModel):
     certificates: Names = ()
     jwt_subjects: Names = ()
     jwt_groups: Names = ()
-    expires: datetime | None = None
+    expires: Annotated[datetime | None, BeforeValidator(_expand_compact_time)] = None
 
     def is_expired(self, now_s: float) -> bool:
         """A time without an offset is UTC."""
@@ -173,7 +181,13 @@ def create_token(path: Path, **fields: Any) -> str:
             file.seek(0)
             content = file.read()
             addition = encode_like(table, content)
-            if AuthFile(str(path), content + addition).by_token(token) is None:
+            AuthFile(str(path), content)  # reports the errors that the file already has
+            try:
+                extended = AuthFile(str(path), content + addition)
+            except CredentialsError:
+                advice = "replace `principal = [...]` with one [[principal]] table for each entry"
+                raise CredentialsError(f"cannot append to {path}; {advice}") from None
+            if extended.by_token(token) is None:
                 raise CredentialsError(f"cannot append to {path}; save it as UTF-8")
             file.write(addition)
     except OSError as error:

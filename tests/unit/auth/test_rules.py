@@ -15,7 +15,7 @@ from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.auth.authenticator import Authenticator
 from amends_coordinator.auth.errors import OverloadedError, UnauthenticatedError
 from amends_coordinator.auth.limits import Limits, Usage
-from amends_coordinator.auth.principals import create_token
+from amends_coordinator.auth.principals import AuthFile, create_token
 from amends_coordinator.auth.redaction import MASK, redacted
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.grpc_api.access import AccessRules
@@ -177,3 +177,16 @@ def test_malformed_token_is_not_quoted():
     with pytest.raises(CredentialsError, match="printable ASCII") as error:
         Credentials(token="secret\nx: y")
     assert "secret" not in str(error.value)
+
+
+@pytest.mark.parametrize("written", ["20200102", '"20200102"', "202001020000", "20200102000000", "1577923200"])
+def test_expiry_of_only_digits_is_a_date_or_a_unix_time(written):
+    content = f'[[principal]]\nname = "ci"\nroles = "viewer"\njwt_groups = "ci"\nexpires = {written}'
+    assert AuthFile("auth.toml", content.encode()).entries[0].expires == datetime(2020, 1, 2, tzinfo=UTC)
+
+
+def test_appending_to_an_inline_array_names_the_cause(tmp_path):
+    (file := tmp_path / "auth.toml").write_text("principal = []\n")
+    with pytest.raises(CredentialsError, match=r"cannot append .* replace `principal = "):
+        create_token(file, name="ci", roles=["viewer"])
+    assert file.read_text() == "principal = []\n"
