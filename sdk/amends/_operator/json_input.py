@@ -33,6 +33,7 @@ M = TypeVar("M", bound=Message)
 
 BASE64 = re.compile(r"(?:[\w+/-]{4})*+(?:[\w+/-]{2}={0,2}|[\w+/-]{3}=?)?", re.ASCII)
 FAILED_FIELD = re.compile(r"Failed to parse (\S+) field: ")
+IMPOSSIBLE_OFFSET = re.compile(r"[+-](?:(?:2[4-9]|[3-9]\d):\d\d|\d\d:[6-9]\d)$")
 WRAPPERS, STRUCT = "google/protobuf/wrappers.proto", "google/protobuf/struct.proto"
 TIMESTAMP, DURATION = "google.protobuf.Timestamp", "google.protobuf.Duration"
 STRING_TYPES = (TIMESTAMP, DURATION, "google.protobuf.FieldMask")
@@ -164,6 +165,7 @@ def _check_time(text: str, kind: Descriptor, path: str) -> str:
     if kind.full_name == TIMESTAMP:
         parse, rewritten = Timestamp().FromJsonString, as_rfc3339(text)
         expected = 'a time with its zone, such as "2026-03-04 10:00:00Z"'
+        _expect(not IMPOSSIBLE_OFFSET.search(rewritten or text), expected, text, path)
     else:
         seconds, sign = parse_seconds(text.removeprefix("-")), "-" * text.startswith("-")
         parse, rewritten = Duration().FromJsonString, None if seconds is None else f"{sign}{seconds:.9f}s"
@@ -198,12 +200,23 @@ def _check_field(value: Json, field: FieldDescriptor, pool: DescriptorPool, path
 
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
         _expect(isinstance(value, dict), "an object", value, path)
+        if field.message_type.fields_by_name["key"].type not in (field.TYPE_STRING, field.TYPE_BOOL):
+            _check_integer_keys(value, field.message_type.fields_by_name["key"], path)
         entry = field.message_type.fields_by_name["value"]
         return {key: check(item, entry, f"{path}[{key}]") for key, item in value.items()}
     if field.is_repeated:
         _expect(isinstance(value, list), "an array", value, path)
         return [check(item, field, f"{path}[{index}]") for index, item in enumerate(value)]
     return check(value, field, path)
+
+
+def _check_integer_keys(value: Json, field: FieldDescriptor, path: str) -> None:
+    """Protobuf keeps only the last of two keys such as "1" and "01"."""
+    seen: dict[Decimal, str] = {}
+    for key in value:
+        _check_number(key, field, path)
+        if (first := seen.setdefault(Decimal(key), key)) != key:
+            raise InvalidFieldError(f"{path}[{key}]", f"already given as {first}")
 
 
 def _check_scalar(value: Json, field: FieldDescriptor, path: str) -> Json:

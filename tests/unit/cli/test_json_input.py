@@ -30,7 +30,12 @@ message_type {
   field { name: "struct" number: 9 type_name: ".google.protobuf.Struct" }
   field { name: "delay" number: 10 type_name: ".google.protobuf.Duration" }
   field { name: "Start" number: 11 type_name: ".google.protobuf.Timestamp" label: LABEL_REPEATED }
+  field { name: "seats" number: 12 type_name: ".Sample.SeatsEntry" label: LABEL_REPEATED }
   extension_range { start: 100 end: 101 }
+  nested_type {
+    name: "SeatsEntry" options { map_entry: true }
+    field { name: "key" number: 1 type: TYPE_INT32 } field { name: "value" number: 2 type: TYPE_STRING }
+  }
   nested_type {
     name: "BlobsEntry" options { map_entry: true }
     field { name: "key" number: 1 type: TYPE_STRING } field { name: "value" number: 2 type: TYPE_BYTES }
@@ -73,6 +78,9 @@ def parse(text):
         ('{"Start": ["2026-03-04 10:00:00"]}', "Start[0] of Sample: expected a time with its zone"),
         ('{"Start": ["2026-02-30 10:00:00Z"]}', "expected a time with its zone"),
         ('{"Start": ["04/03/2026 10:00Z"]}', "expected a time with its zone"),
+        ('{"Start": ["2026-03-04T10:00:00+53:00"]}', "expected a time with its zone"),
+        ('{"Start": ["2026-03-04 10:00 +0575"]}', "expected a time with its zone"),
+        ('{"seats": {"1": "a", "01": "b"}}', "seats[01] of Sample: already given as 1"),
         ('{"itemCount": "many"}', "field item_count of Sample"),
         ('{"start": []}', "has data, item_count, "),
         ('{"@type": "x/Other"}', "@type of Sample: unknown field"),
@@ -111,6 +119,7 @@ def test_printed_payload_is_accepted():
         "ratio": "NaN",
         "size": "LARGE",
         "blobs": {"k": "YQ=="},
+        "seats": {"1": "a", "-1": "b"},
         "any": {"@type": "x/google.protobuf.Duration", "value": "5s"},
         "struct": {"a": [1, None]},
         "[extra]": "YQ==",
