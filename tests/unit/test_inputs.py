@@ -1,11 +1,13 @@
 """Files, settings and references in the forms that editors and shells produce."""
 
 import base64
+import errno
 import os
 import sys
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trustme
@@ -22,6 +24,7 @@ from amends._tls import watch_tls
 from amends.cli.app import app
 from amends.cli.commands import key
 from amends.testing import runner
+from amends.v1.saga_service_pb2 import GetSagaDefinitionResponse
 from amends_coordinator.auth.principals import AuthFile, create_token
 from amends_coordinator.definitions.validation.durations import readable
 from amends_coordinator.ledger.sql.encryption import load_keyring
@@ -237,3 +240,33 @@ def test_matrix_runner_takes_a_path(tmp_path, monkeypatch, capsys):
     assert [runner.main([each]) for each in (f"{file}:ORDER", f"{tmp_path}/none.py:ORDER", ":ORDER")] == [2, 2, 2]
     assert sys.modules.pop("typed_matrix").ORDER == 1
     assert "no such file" in capsys.readouterr().err
+
+
+def test_definition_is_read_from_a_pipe():
+    reader, writer = os.pipe()
+    os.write(writer, b'{"name": "nap", "input_type": "google.protobuf.Empty", "steps": [{"name": "a", "sleep": "1s"}]}')
+    os.close(writer)
+    with os.fdopen(reader):
+        assert "nap: fine" in CliRunner().invoke(app, ["check", f"/dev/fd/{reader}"]).stdout
+        assert "is a folder or a pipe" in CliRunner().invoke(app, ["generate", f"/dev/fd/{reader}"]).stderr
+
+
+def test_metadata_takes_the_forms_of_a_header(monkeypatch):
+    registered = GetSagaDefinitionResponse(definition=order.definition())
+    monkeypatch.setattr("amends.cli.commands.saga.call", Mock(return_value=registered))
+    monkeypatch.setattr("amends.cli.commands.saga._start", start := AsyncMock(return_value=0))
+    CliRunner().invoke(app, ["saga", "start", "order", "--input={}", "--metadata=X-A: 1", "--metadata= b=c:d"])
+    assert start.call_args.args[1].metadata == {"x-a": "1", "b": "c:d"}
+
+
+def test_names_of_a_static_participant_lose_their_padding(monkeypatch):
+    monkeypatch.setattr("amends.cli.commands.participant.call", call := Mock(side_effect=SystemExit))
+    options = ("service", "ca-file", "client-certificate-file", "client-key-file", "server-name", "token-file")
+    CliRunner().invoke(app, ["participant", "add", "bank", "--target=bank:1", *(f"--{each}= x " for each in options)])
+    assert str(call.call_args.args[2]).count('"x"') == len(options)
+
+
+def test_full_disk_is_reported_without_a_traceback(monkeypatch):
+    monkeypatch.setattr("amends.cli.commands.token.call", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    result = CliRunner().invoke(app, ["whoami"])
+    assert (result.exit_code, result.stderr) == (1, "Cannot write the output: No space left\n")

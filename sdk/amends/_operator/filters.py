@@ -127,16 +127,28 @@ def read_enums(option: str, kind: EnumDescriptor, texts: Iterable[str]) -> list[
     return [read_enum(option, kind, name) for text in texts for name in text.strip(", ").split(",")]
 
 
-def read_labels(pairs: Iterable[str], option: str = "--label") -> dict[str, str]:
+def read_labels(pairs: Iterable[str]) -> dict[str, str]:
     """Parse KEY=VALUE pairs."""
     labels: dict[str, str] = {}
     for pair in pairs:
         key, equals, value = pair.lstrip().partition("=")
         if not key or not equals:
-            raise CommandError(f"Invalid {option} {cut(pair)!r}: expected KEY=VALUE.")
+            raise CommandError(f"Invalid --label {cut(pair)!r}: expected KEY=VALUE.")
         if labels.setdefault(key, value) != value:
-            raise CommandError(f"Invalid {option} {cut(pair)!r}: the key already has another value.")
+            raise CommandError(f"Invalid --label {cut(pair)!r}: the key already has another value.")
     return labels
+
+
+def read_headers(pairs: Iterable[str], option: str = "--header") -> dict[str, str]:
+    """Parse KEY=VALUE, or curl's "Key: value". Errors do not echo a value, which could be a secret."""
+    headers: dict[str, str] = {}
+    for pair in pairs:
+        match = re.fullmatch(r"([^=:]+)(?:=|: *)(.*)", pair.lstrip(), re.DOTALL)
+        if match is None:
+            raise CommandError(f"Invalid {option}: expected KEY=VALUE, such as x-tenant=shop.", exit_code=USAGE)
+        if headers.setdefault(match[1].lower(), match[2]) != match[2]:
+            raise CommandError(f"Invalid {option}: {cut(match[1])} has two different values.", exit_code=USAGE)
+    return headers
 
 
 def read_duration(option: str, text: str) -> timedelta:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from typing import Any
 
 import typer
@@ -35,6 +36,9 @@ class PlainErrors(TyperGroup):
             typer.echo(str(error), err=True)
             raise typer.Exit(error.exit_code) from error
         except Exception as error:
+            if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                typer.echo(f"Cannot write the output: {error.strerror}", err=True)
+                raise typer.Exit(1) from error
             # Older typer releases put an unexpected argument into their usage error as it is.
             if hasattr(error, "format_message") and isinstance(message := vars(error).get("message"), str):
                 vars(error)["message"] = "\n".join(map(escape, message.split("\n")))

@@ -7,9 +7,8 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 from amends._operator.errors import CommandError
-from amends._operator.filters import as_filter, letter_filters, read_duration, read_instant, saga_filters
+from amends._operator.filters import as_filter, letter_filters, read_duration, read_headers, read_instant, saga_filters
 from amends._operator.payloads import read_payload
-from amends.cli.commands.participant import read_headers
 
 NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)
 

@@ -213,6 +213,8 @@ def proto_name(proto: Path, includes: Sequence[Path]) -> str:
         )
     if any((folder / proto).is_file() for folder in includes):
         return proto.as_posix()
+    if proto.exists():
+        raise CommandError(f"{proto} is a folder or a pipe. Name a .proto file.")
     also = [str(folder) for folder in includes if folder != Path()]
     raise CommandError(f"no such file: {proto}", f"Looked in {', '.join(['the working directory', *also])}.")
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -13,8 +12,9 @@ from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
 from amends._formats import LONGEST_NAME, cut, instant
+from amends._inputs import clean
 from amends._operator.connection import MAX_PAGE_SIZE
-from amends._operator.errors import USAGE, CommandError
+from amends._operator.filters import read_headers
 from amends.cli.commands.definition_files import Includes, described_types
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import command_group, trimmed, user_path
@@ -75,21 +75,21 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
     secrets directory (AMENDS_SECRETS_DIR). The command is safe to repeat.
     """
     options = TlsOptions(
-        ca_file=ca_file,
-        client_certificate_file=client_certificate_file,
-        client_key_file=client_key_file,
-        server_name=server_name,
+        ca_file=clean(ca_file),
+        client_certificate_file=clean(client_certificate_file),
+        client_key_file=clean(client_key_file),
+        server_name=clean(server_name),
     )
     connection = StaticConnection(
         target=target,
         tls=options if tls or options != TlsOptions() else None,
         headers=read_headers(header or []),
-        token_file=token_file,
+        token_file=clean(token_file),
         capacity=capacity,
     )
     request = RegisterParticipantRequest(
         name=name,
-        services=service,
+        services=[clean(each) for each in service or ()],
         connection=connection,
         descriptors=described_types(descriptors, proto, include) if descriptors or proto else None,
     )
@@ -134,18 +134,6 @@ async def _fetch_all(coordinator: str) -> list[Participant]:
     async with connect(coordinator) as api:
         pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest(page_size=MAX_PAGE_SIZE))
         return [each async for page in pages for each in page.participants]
-
-
-def read_headers(pairs: Sequence[str]) -> dict[str, str]:
-    """Parse KEY=VALUE, or curl's "Key: value". Errors do not echo a value, which could be a secret."""
-    headers: dict[str, str] = {}
-    for pair in pairs:
-        match = re.fullmatch(r"([^=:]+)(?:=|: *)(.*)", pair, re.DOTALL)
-        if match is None:
-            raise CommandError("Invalid --header: expected KEY=VALUE, such as x-tenant=shop.", exit_code=USAGE)
-        if headers.setdefault(match[1].lower(), match[2]) != match[2]:
-            raise CommandError(f"Invalid --header: {cut(match[1])} has two different values.", exit_code=USAGE)
-    return headers
 
 
 def _rows(participant: Participant) -> Iterator[list[Text]]:

@@ -10,7 +10,7 @@ import typer
 from amends._client.handle import wait_for_outcome
 from amends._formats import cut
 from amends._operator.errors import CommandError
-from amends._operator.filters import read_labels
+from amends._operator.filters import read_headers, read_labels
 from amends._operator.payloads import SagaEncoder, pack_payload, read_payload
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
@@ -79,7 +79,7 @@ def start(
         definition_version=registered.version,
         input=pack_payload(registered, value),
         labels=labels,
-        metadata=read_labels(metadata or [], "--metadata"),
+        metadata=read_headers(metadata or [], "--metadata"),
     )
     raise typer.Exit(run_until_interrupted(_start(coordinator, request, wait=wait)))
 

@@ -50,13 +50,13 @@ def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator
     """Yield each definition in the targets once. Raises `CommandError` if a target cannot be loaded.
 
     Args:
-        targets: `pkg.module[:name]`, `path/to/module.py[:name]` or `path/to/definition.json`.
+        targets: `pkg.module[:name]`, `path/to/module.py[:name]` or `path/to/definition.json`. A pipe holds JSON.
         described: Descriptors for JSON files that do not carry their own.
     """
     seen: set[int] = set()
     for target in targets:
         place, name = split_reference(target)
-        if place.lower().endswith(".json") and not name:
+        if (place.lower().endswith(".json") or _is_stream(place)) and not name:
             definition = read_definition(Path(place), described)
             yield Candidate(place, definition.name, definition)
             continue
@@ -69,6 +69,14 @@ def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator
             if id(saga) not in seen:
                 seen.add(id(saga))
                 yield _built(f"{place}:{attribute}", saga)
+
+
+def _is_stream(place: str) -> bool:
+    """Return whether a target is standard input or a pipe, such as a shell's `<(...)`."""
+    try:
+        return place == "/dev/stdin" or Path(place).is_fifo()
+    except OSError:  # for example, the text is too long for a name
+        return False
 
 
 def derived_protos(target: str) -> dict[str, str]:
