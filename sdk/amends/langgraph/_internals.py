@@ -27,6 +27,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_config
 from langgraph.func import task
 from langgraph.graph import START, StateGraph
+from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
@@ -151,6 +152,27 @@ def resume_only_own_call(call: Mapping[str, Any], caller: str) -> None:
         config["metadata"] = {**config.get("metadata", {}), CALLER_KEY: caller}
         if config["configurable"].get(RESUMING_KEY, False) is not False:
             config["configurable"] = {**config["configurable"], RESUMING_KEY: _ResumesOwnCall(caller)}
+
+
+class _SyncWithCheckpointer(str):
+    """Subgraphs inherit the durability, and LangGraph raises AttributeError for "sync" with `checkpointer=False`."""
+
+    __slots__ = ()
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return other == str(self) and cast("Any", currentframe()).f_back.f_locals.get("checkpointer", True) is not None
+
+
+SYNC_DURABILITY = _SyncWithCheckpointer("sync")
+
+
+def input_keys(runnable: Any) -> Container[object] | None:
+    """Return the keys that a `StateGraph` takes from its input, or None if the runnable may take any."""
+    if not isinstance(cast("object", runnable), CompiledStateGraph):
+        return None
+    keys: Container[object] = runnable.builder.schemas[runnable.builder.input_schema]
+    return None if "__root__" in keys else keys
 
 
 class _Counter:
@@ -372,7 +394,9 @@ async def _probe_resume() -> bool:
     def around(node: object) -> Any:
         return cast("Any", StateGraph)(dict).add_node("node", node).add_edge(START, "node")
 
-    graph = around(around(echo).compile(checkpointer=True)).compile(InMemorySaver(), interrupt_before=["node"])
+    inner = around(around(echo).compile(checkpointer=False)).compile(checkpointer=True)
+    graph = around(inner).compile(InMemorySaver(), interrupt_before=["node"])
     config: Any = {"configurable": {"thread_id": "1"}, "callbacks": [Handler()]}
-    results = [await graph.ainvoke(given, config) for given in ({"order": 1}, None, {"order": 2}, None)]
+    inputs = {"order": 1}, None, {"order": 2}, None
+    results = [await graph.ainvoke(given, config, durability=SYNC_DURABILITY) for given in inputs]
     return bool(results[-1] == {"order": 2})

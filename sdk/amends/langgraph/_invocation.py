@@ -17,6 +17,7 @@ from amends.errors import SagaNotFoundError
 from amends.langgraph._edits import Edits
 from amends.langgraph._internals import (
     RESUME_CHANNEL,
+    SYNC_DURABILITY,
     command_writes,
     handler_questions,
     hooks,
@@ -39,7 +40,7 @@ from amends.langgraph._thread import (
 from amends.langgraph._turns import Turn
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Generator
+    from collections.abc import AsyncGenerator, Generator, Iterable
     from datetime import timedelta
 
     from langchain_core.runnables import RunnableConfig
@@ -52,8 +53,7 @@ if TYPE_CHECKING:
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
 FINAL_NOTE, RETURNED_NOTE, ADDRESSED_NOTE = "amends_final", "amends_returned", "amends_addressed"
-INVALID_STATE = (ValueError, TypeError)
-"""What `aget_state` raises if the stored state does not fit the next node's Pydantic model or dataclass."""
+INPUT_KEY, REMEMBERED_NOTE = "amends_input", "amends_remembered"
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
 
 
@@ -100,9 +100,9 @@ class Invocation:
             self._merged = merge_configs(graph.config, config)
         self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
         self._turn, self._edits = Turn(self.thread), Edits(graph, self.thread, saga_id, options.get("interrupt_before"))
-        self.labels = {THREAD_LABEL: self.thread.id[:256]}
+        self.labels, self._metadata = {THREAD_LABEL: self.thread.id[:256]}, {SAGA_KEY: saga_id}
         if self._starts:
-            self.labels[INPUT_LABEL] = self.thread.digest(self._input)
+            self.labels[INPUT_LABEL] = self._metadata[INPUT_KEY] = self.thread.digest(self._input)
         self._addressed = checkpoint_of(config) and self.thread.digest([checkpoint_of(config), self._input])
 
     @property
@@ -110,9 +110,16 @@ class Invocation:
         """Whether the thread has no checkpoint of this saga."""
         return self._own is None
 
-    def recorded(self, key: str) -> str:
-        """Return a metadata value of the saga's last run."""
-        return recorded(self._own, key)
+    async def remembered(self, key: str) -> set[str]:
+        """Return the words that earlier runs have passed to `remember` under a key."""
+        noted = [value for each, value in await self.thread.notes(REMEMBERED_NOTE) if each == key]
+        return set(" ".join([recorded(self._own, key), *noted]).split())
+
+    async def remember(self, key: str, words: Iterable[str]) -> None:
+        """Keep words for later runs. A start has no checkpoint for a note yet, and a resume may write no metadata."""
+        self._metadata[key] = value = " ".join(words)
+        if not self.is_new and value != recorded(self._own, key):
+            await self.thread.note(REMEMBERED_NOTE, f"{key} {value}", [key, value])
 
     async def inspect(self, client: SagaClient) -> None:
         """Refuse a call that does not fit the thread. This comes before the saga is created."""
@@ -177,8 +184,12 @@ class Invocation:
 
         resume = None if self._starts or self._input is None else self._input.resume
         if resume is not None:
-            with suppress(*INVALID_STATE):  # no question waits, and the saga may have an outcome to report
+            try:
                 state = await self.state(latest=True)
+            except Exception:
+                if await saga_is_open():  # otherwise an invalid state may have ended it, and it has an outcome
+                    raise
+            else:
                 pending = [each.id for each in await self._unanswered(state) or state.interrupts]
                 returned = {key for _, questions in await self.thread.notes(RETURNED_NOTE) for key in questions}
                 self._shown = pending if returned.intersection(pending) else []
@@ -207,12 +218,20 @@ class Invocation:
         latest = max([self._edits.breakpoint, *(each.checkpoint["id"] for each in heads)])
         return _Pause(latest, sorted(each.id for each in await self._unanswered(state)))
 
-    def check_saga(self, saga: Saga) -> None:
-        """Refuse a saga that another thread or input began. One from `client.attach` has no labels to compare."""
+    async def check_saga(self, saga: Saga) -> None:
+        """Refuse a saga that another thread or input began. A purged one, or one from `attach`, has no labels."""
         if THREAD_LABEL in saga.labels:
             fits = all(saga.labels.get(label) == value for label, value in self.labels.items())
+        elif not self.is_new:
+            inputs = {recorded(each, INPUT_KEY) for each in await self.thread.inputs()}
+            fits = not self._starts or self.labels[INPUT_LABEL] in inputs
+        elif is_open(saga):
+            fits = not await self.thread.is_saga_elsewhere()
         else:
-            fits = is_open(saga) if self.is_new else not self._starts
+            raise GraphRunError(
+                f"saga {self._saga_id!r} has already ended, and thread {self.thread.id!r} has no checkpoint of it; "
+                "read its outcome with client.get"
+            )
         if not fits:
             raise GraphRunError(
                 f"saga {self._saga_id!r} was begun with another thread or input; "
@@ -290,7 +309,7 @@ class Invocation:
             return False
         return origin.checkpoint["id"] >= own.checkpoint["id"]
 
-    async def invoke(self, tasks: Tasks, metadata: dict[str, str], configurable: dict[str, object]) -> None:
+    async def invoke(self, tasks: Tasks, configurable: dict[str, object]) -> None:
         """Run the graph until it pauses or ends."""
         if self.stays_paused:
             return
@@ -301,9 +320,9 @@ class Invocation:
         # Only a resume without an answer, from a caller who has seen the questions, lets a node withdraw its question.
         withdraws = self._is_returned and all(each.id not in answers for each in self._pending)
         await tasks.questions.recall(self.thread, answers, list(self._fresh), () if withdraws else self._pending)
-        ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": tasks.handlers}
-        given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
-        options = {**self._options, "durability": "async" if given in (None, "exit") else given}
+        ours: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
+        # With "async", a node could change the state in place before it is stored, or wait for a write that has failed.
+        options = {**self._options, "durability": SYNC_DURABILITY}
         ours["configurable"] = configurable
         with _as_root_graph(), tasks.following():
             hooked = hooks(tasks.on_question, tasks.on_call, self._graph.store)
@@ -335,7 +354,7 @@ class Invocation:
         """Return the state of a saga that has ended, even if an invalid state is what ended it."""
         try:
             return (await self.state()).values
-        except INVALID_STATE:
+        except Exception:  # `aget_state` runs the reducers and validators, which may raise anything
             if (own := await self.thread.latest_of(self._saga_id)) is None:
                 raise
             stored = own.checkpoint["channel_values"]

@@ -110,7 +110,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         metadata: As for `SagaClient.start`.
         wait_timeout: As for `SagaClient.open`. It also limits the wait for another call.
         timeout: An alias of `saga_timeout`.
-        **options: Passed to `graph.ainvoke`, for example `context`. `durability="exit"` counts as "async".
+        **options: Passed to `graph.ainvoke`, for example `context`. `durability` is always "sync".
 
     Raises:
         GraphRunError: The call does not fit the thread or the saga. Neither has changed.
@@ -135,7 +135,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         metadata=metadata,
     )
     async with invocation.turn(client, wait_timeout), GraphSaga(attached, invocation.thread) as saga:
-        ending = _Ending(sorted({*required_steps, *invocation.recorded(REQUIRED_KEY).split()}), pivot, then)
+        ending = _Ending(sorted({*required_steps, *await invocation.remembered(REQUIRED_KEY)}), pivot, then)
         return await _run(saga, invocation, ending)
 
 
@@ -151,11 +151,11 @@ class _Ending:
 
 
 async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> GraphRun:
-    invocation.check_saga(saga.found)
+    await invocation.check_saga(saga.found)
     error = None
     if not is_open(saga.found):
         await saga.settle()
-    elif missing := set(invocation.recorded(COMMIT_KEY).split()) - set(ending.options):
+    elif missing := await invocation.remembered(COMMIT_KEY) - set(ending.options):
         raise GraphRunError(f"pass {' and '.join(sorted(missing))} again: saga {saga.saga_id!r} began with it")
     elif (error := await _drive(saga, invocation, ending)) is not None:
         await _roll_back(saga, error)
@@ -175,15 +175,16 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
 
 async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Run the graph, and commit if it ends. Return the reason to roll back, if there is one."""
-    remembered = {REQUIRED_KEY: " ".join(ending.required_steps), COMMIT_KEY: " ".join(ending.options)}
     await saga.recall(lost_checkpoints=invocation.is_new and THREAD_LABEL in saga.found.labels)
     if saga.outcome is not None:
         return None
     await invocation.prepare()
+    await invocation.remember(REQUIRED_KEY, ending.required_steps)
+    await invocation.remember(COMMIT_KEY, ending.options)
     token = CURRENT.set(saga)
     try:
         with suppress(GraphDrained):
-            await invocation.invoke(saga.tasks, remembered, {CONFIG_KEY: saga})
+            await invocation.invoke(saga.tasks, {CONFIG_KEY: saga})
     except Exception as error:
         if not saga.tasks.started:
             if invocation.is_new and await invocation.thread.inputs():

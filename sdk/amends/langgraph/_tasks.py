@@ -32,6 +32,7 @@ from amends.langgraph._internals import (
     SUBGRAPH_COUNTER,
     TASK_KEY,
     Unanswered,
+    input_keys,
     is_by_id,
     is_call,
     resume_only_own_call,
@@ -162,7 +163,7 @@ class Tasks(GraphCallbackHandler):
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
         elif attempt is not None and not isinstance(inputs, Command | None):  # it may be a subgraph
-            digest = self._digest(_without_managed_keys(inputs))
+            digest = self._digest(_effective_input(inputs, call.get("self")))
             is_node = attempt.parent is None and node_of(attempt.task) in self.subgraph_nodes
             if isinstance(call.get("self"), Pregel) and not is_node:
                 attempt.inputs[run_id] = digest
@@ -371,6 +372,8 @@ class Tasks(GraphCallbackHandler):
 
         A crash at any other superstep may have come at a breakpoint.
         """
+        if self.started:
+            await self._thread.stored_input()  # an `@entrypoint` may change its input in place
         for kind, value in [note for note, stored in self._notes.copy().items() if not stored]:
             await self._thread.note(kind, str(value), list(value))
             self._notes[kind, value] = True
@@ -483,7 +486,7 @@ class Tasks(GraphCallbackHandler):
 
     def _digest(self, value: object) -> str:
         try:
-            return self._thread.digest(value)
+            return self._thread.digest(value, stored=False)
         except Exception:  # noqa: BLE001 - LangGraph does not store arguments, so they can be any object
             return uuid4().hex  # nothing shows that it equals another value
 
@@ -694,14 +697,16 @@ def _run_id() -> UUID | None:
     return getattr(_config().get("callbacks"), "parent_run_id", None)
 
 
-def _without_managed_keys(state: object) -> object:
+def _effective_input(state: object, runnable: object) -> object:
+    """Return an input without the keys that LangGraph computes or ignores."""
     if isinstance(state, BaseModel):
         state = dict(state)
     elif is_dataclass(state):
         state = {each.name: getattr(state, each.name) for each in fields(state)}
     elif not isinstance(state, dict):
         return state
-    return {key: value for key, value in cast("dict[object, object]", state).items() if key not in MANAGED_KEYS}
+    keys, items = input_keys(runnable), cast("dict[object, object]", state).items()
+    return {key: value for key, value in items if key not in MANAGED_KEYS and (keys is None or key in keys)}
 
 
 def _is_out_of_steps(result: object) -> bool:

@@ -9,11 +9,14 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from dataclasses import fields, is_dataclass
+from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast, get_args
 from uuid import NAMESPACE_OID, uuid5
 
+from google.protobuf.message import Message
 from langchain_core.messages import BaseMessage
+from langchain_core.tools import BaseTool
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from pydantic import BaseModel
@@ -55,26 +58,30 @@ class Thread:
         chosen = {} if checkpoint_id is None else {"checkpoint_id": checkpoint_id}
         return {"configurable": {"thread_id": self.id, "checkpoint_ns": namespace, **chosen}}
 
-    def digest(self, value: object, *, classes: bool = True) -> str:
+    def digest(self, value: object, *, classes: bool = True, stored: bool = True) -> str:
         """Hash a value and its class, so that a copy from a checkpoint has the same digest.
 
-        These do not count: the order of keys, the ids that LangGraph gives to messages, and `0` against `0.0`, because
-        Pydantic converts a default only when it loads a model.
+        These do not count: the order of keys, the ids that LangGraph gives to messages, and `0` against `0.0` or
+        `Decimal(0)`, because Pydantic converts a default only when it loads a model.
 
         Args:
             value: A value that the checkpointer can store.
             classes: False hashes models and dataclasses as dicts of their fields.
+            stored: False also accepts tools and protobuf messages, for arguments that LangGraph does not store.
         """
         item: Any = value
-        digest, attributes = partial(self.digest, classes=classes), None
-        if isinstance(value, BaseModel):
+        attributes: object = None
+        digest = partial(self.digest, classes=classes, stored=stored)
+        if isinstance(value, BaseTool | Message) and not stored:
+            attributes = value.name if isinstance(value, BaseTool) else value.SerializeToString(deterministic=True)
+        elif isinstance(value, BaseModel):
             kept = {key: each for key, each in value if key != "id" or not isinstance(value, BaseMessage)}
             attributes = {key: self._field_digest(value, key, each) for key, each in kept.items()} if classes else kept
         elif is_dataclass(value):
             attributes = {each.name: getattr(value, each.name) for each in fields(value)}
         elif classes and hasattr(value, "_asdict"):  # a named tuple
             attributes = item._asdict()
-        elif isinstance(value, float) and value.is_integer() and abs(value) < MAX_EXACT_FLOAT:
+        elif isinstance(value, float | Decimal) and abs(float(value)) < MAX_EXACT_FLOAT and value == int(value):
             item = int(value)
         if attributes is not None:
             item = [f"{type(item).__module__}.{type(item).__qualname__}", attributes] if classes else attributes
@@ -102,6 +109,11 @@ class Thread:
         """Return the latest checkpoint that a run of this saga wrote."""
         found = [each async for each in self._saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
         return found[0] if found else None
+
+    async def is_saga_elsewhere(self) -> bool:
+        """Whether another thread has the saga's input. The checkpointer may scan all its threads for this."""
+        found = [each async for each in self._saver.alist(None, filter={SAGA_KEY: self._saga_id, "source": "input"})]
+        return any(str(each.config.get("configurable", {})["thread_id"]) != self.id for each in found)
 
     async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:
         """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""
@@ -168,9 +180,14 @@ class Thread:
             await _stored(lambda: self.get("", checkpoint_id))
             self._stored = checkpoint_id
 
+    async def stored_input(self) -> RunnableConfig:
+        """Wait for the checkpoint of the saga's input, which LangGraph stores in the background with any durability."""
+        self._input = self._input or cast("RunnableConfig", (await _stored(self.inputs))[0].config)
+        return self._input
+
     async def note(self, kind: str, key: str, value: object) -> None:
         """Store a note, unless its key has one: a checkpointer keeps the first write of a task id."""
-        self._input = place = self._input or cast("RunnableConfig", (await _stored(self.inputs))[0].config)
+        place = await self.stored_input()
         await self._saver.aput_writes(place, [(kind, value)], str(uuid5(NAMESPACE_OID, f"{kind} {key}")))
 
     async def notes(self, kind: str) -> list[Any]:

@@ -309,8 +309,38 @@ async def test_graph_continues_a_saga_from_attach(shop):
     async with shop.client.attach("s", create=True, idle_timeout=timedelta(days=1), timeout=timedelta(days=1)) as saga:
         await saga.call("box", take, Item("box"))
     assert (await shop.start(shop.chain(buys("tea")), required_steps=["box"])).status == "committed"
+    with pytest.raises(GraphRunError, match="has already ended"):
+        await shop.start(shop.chain(buys("cup")), config={"configurable": {"thread_id": "other"}})
+
+
+async def test_saga_from_attach_takes_one_thread_and_one_input(shop):
+    async with shop.client.attach("s", create=True, idle_timeout=timedelta(days=1), timeout=timedelta(days=1)):
+        await shop.start(graph := shop.chain(buys("tea"), asks, asks))
     with pytest.raises(GraphRunError, match="another thread or input"):
         await shop.start(shop.chain(buys("cup")), config={"configurable": {"thread_id": "other"}})
+    await shop.run(graph, YES)
+    with pytest.raises(GraphRunError, match="another thread or input"):
+        await shop.run(graph, {"notes": ["other"]})
+    assert ((await shop.start(graph)).status, shop.log) == ("paused", ["tea"])
+
+
+async def test_repeated_start_reports_a_saga_that_retention_has_purged(shop, tmp_path):
+    url, settings = f"sqlite:///{tmp_path}/purged.db", {"retention_s": 1, "sweep_interval_s": 0.1}
+    async with amends.embedded(url, services=[shop.service], settings=settings) as shop.client, asyncio.timeout(30):
+        await shop.start(graph := shop.chain(buys("tea")))
+        while not (await shop.client.get("s")).purged:
+            await pause()
+        assert ((await shop.start(graph)).status, shop.log) == ("committed", ["tea"])
+        with pytest.raises(GraphRunError, match="another thread or input"):
+            await shop.run(graph, {"notes": ["other"]})
+
+
+async def test_ending_of_a_resume_is_remembered_without_a_new_checkpoint(shop):
+    await shop.start(graph := shop.chain(shop.chain(asks, asks, subgraph=True)))
+    await shop.run(graph, YES, required_steps=["tea"], then=lambda _: [])
+    with pytest.raises(GraphRunError, match="pass then again"):
+        await shop.run(graph, YES)
+    assert "required steps did not succeed: tea" in str((await shop.run(graph, YES, then=lambda _: [])).error)
 
 
 async def test_mistakes_are_named_and_lose_nothing(shop, paused):
