@@ -219,14 +219,17 @@ class Invocation:
         return _Pause(latest, sorted(each.id for each in await self._unanswered(state)))
 
     async def check_saga(self, saga: Saga) -> None:
-        """Refuse a saga that another thread or input began. A purged one, or one from `attach`, has no labels."""
+        """Refuse a saga that another thread or input began, or that `attach` created. A purged one has no labels."""
         if THREAD_LABEL in saga.labels:
             fits = all(saga.labels.get(label) == value for label, value in self.labels.items())
         elif not self.is_new:
             inputs = {recorded(each, INPUT_KEY) for each in await self.thread.inputs()}
             fits = not self._starts or self.labels[INPUT_LABEL] in inputs
         elif is_open(saga):
-            fits = not await self.thread.is_saga_elsewhere()
+            raise GraphRunError(
+                f"saga {self._saga_id!r} was created by client.attach, so no label ties its steps to one thread and "
+                "input; let run_graph create the saga, and attach to it afterwards"
+            )
         else:
             raise GraphRunError(
                 f"saga {self._saga_id!r} has already ended, and thread {self.thread.id!r} has no checkpoint of it; "

@@ -29,7 +29,7 @@ from amends.errors import (
     SagaNotRunningError,
     WaitTimeoutError,
 )
-from amends.langgraph._invocation import THREAD_LABEL, Invocation
+from amends.langgraph._invocation import Invocation
 from amends.langgraph._reasons import UNKNOWN, dropped_error
 from amends.langgraph._saga import CONFIG_KEY, CURRENT, GraphSaga, find_saga
 from amends.langgraph._thread import GraphRunError, checkpoint_of
@@ -38,7 +38,7 @@ from amends.v1.saga_pb2 import Intent
 
 log = logging.getLogger("amends.langgraph")
 
-REQUIRED_KEY, COMMIT_KEY = "amends_required_steps", "amends_commit"
+REQUIRED_KEY, COMMIT_KEY, LOST_KEY = "amends_required_steps", "amends_commit", "amends_lost_steps"
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,12 +175,13 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
 
 async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Run the graph, and commit if it ends. Return the reason to roll back, if there is one."""
-    await saga.recall(lost_checkpoints=invocation.is_new and THREAD_LABEL in saga.found.labels)
+    await saga.recall(saga.effects if invocation.is_new else await invocation.remembered(LOST_KEY))
     if saga.outcome is not None:
         return None
     await invocation.prepare()
     await invocation.remember(REQUIRED_KEY, ending.required_steps)
     await invocation.remember(COMMIT_KEY, ending.options)
+    await invocation.remember(LOST_KEY, sorted(saga.tasks.lost))
     token = CURRENT.set(saga)
     try:
         with suppress(GraphDrained):

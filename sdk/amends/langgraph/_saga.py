@@ -46,15 +46,18 @@ class GraphSaga(AttachedSaga):
         """The saga as it was on entry."""
         return self._found.saga
 
-    async def recall(self, *, lost_checkpoints: bool) -> None:
-        """Read which steps earlier runs requested. Without their checkpoints, the graph must request all again."""
-        effects = set(steps_with_effects(self._found))
+    @property
+    def effects(self) -> set[str]:
+        """The steps that may have had an effect on entry."""
+        return set(steps_with_effects(self._found))
+
+    async def recall(self, lost: set[str]) -> None:
+        """Read which steps earlier runs requested. The graph must request those in `lost` again."""
         for reason in await self._thread.notes(FAILURE_NOTE):
             await self.abort(reason)
             return
-        await self.tasks.recall(effects)
-        if lost_checkpoints:
-            self.tasks.lost = effects
+        self.tasks.lost = lost & self.effects
+        await self.tasks.recall(self.effects)
 
     async def note_failure(self, reason: str) -> None:
         """Record that the saga must roll back, in case the coordinator cannot be told."""

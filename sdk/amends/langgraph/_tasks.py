@@ -274,6 +274,7 @@ class Tasks(GraphCallbackHandler):
         for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE, RETRIED_NOTE, TRIES_NOTE):
             self._notes |= {(kind, tuple(value)): True for value in await self._thread.notes(kind)}
         for step, path in await self._read():
+            self.lost.discard(step)
             if step in effects:
                 self._requesters.setdefault(step, set()).update(path.values())
             else:

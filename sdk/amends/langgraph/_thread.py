@@ -110,11 +110,6 @@ class Thread:
         found = [each async for each in self._saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
         return found[0] if found else None
 
-    async def is_saga_elsewhere(self) -> bool:
-        """Whether another thread has the saga's input. The checkpointer may scan all its threads for this."""
-        found = [each async for each in self._saver.alist(None, filter={SAGA_KEY: self._saga_id, "source": "input"})]
-        return any(str(each.config.get("configurable", {})["thread_id"]) != self.id for each in found)
-
     async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:
         """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}

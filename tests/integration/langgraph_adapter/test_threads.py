@@ -305,23 +305,28 @@ async def test_resume_remembers_how_the_saga_must_end(shop):
     assert (run.status, str(run.error)) == ("compensated", "required steps did not succeed: charge")
 
 
-async def test_graph_continues_a_saga_from_attach(shop):
+async def test_saga_from_attach_is_refused(shop):
+    graph = shop.chain(buys("tea"))
     async with shop.client.attach("s", create=True, idle_timeout=timedelta(days=1), timeout=timedelta(days=1)) as saga:
         await saga.call("box", take, Item("box"))
-    assert (await shop.start(shop.chain(buys("tea")), required_steps=["box"])).status == "committed"
+        with pytest.raises(GraphRunError, match="let run_graph create the saga"):
+            await shop.start(graph)
+        await saga.commit()
     with pytest.raises(GraphRunError, match="has already ended"):
-        await shop.start(shop.chain(buys("cup")), config={"configurable": {"thread_id": "other"}})
+        await shop.start(graph)
+    assert shop.log == ["box"]
 
 
-async def test_saga_from_attach_takes_one_thread_and_one_input(shop):
-    async with shop.client.attach("s", create=True, idle_timeout=timedelta(days=1), timeout=timedelta(days=1)):
-        await shop.start(graph := shop.chain(buys("tea"), asks, asks))
-    with pytest.raises(GraphRunError, match="another thread or input"):
-        await shop.start(shop.chain(buys("cup")), config={"configurable": {"thread_id": "other"}})
-    await shop.run(graph, YES)
-    with pytest.raises(GraphRunError, match="another thread or input"):
-        await shop.run(graph, {"notes": ["other"]})
-    assert ((await shop.start(graph)).status, shop.log) == ("paused", ["tea"])
+@pytest.mark.parametrize(("second", "status"), [("tea", "committed"), ("pot", "compensated")])
+async def test_steps_of_lost_checkpoints_are_remembered_after_a_crash(shop, paused, second, status):
+    async def crashes(_):
+        if first.cancel():
+            await asyncio.Event().wait()
+
+    await shop.saver.adelete_thread("thread")
+    graph = shop.chain(buys(second), crashes)
+    await asyncio.wait([first := asyncio.create_task(shop.start(graph))])
+    assert (await shop.start(graph)).status == status
 
 
 async def test_repeated_start_reports_a_saga_that_retention_has_purged(shop, tmp_path):
