@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import uuid4
 
 from langchain_core.runnables.config import merge_configs, var_child_runnable_config
+from langgraph.channels import UntrackedValue
 from langgraph.errors import is_invalid_resume
 from langgraph.pregel import Pregel
 from langgraph.types import Command
@@ -91,6 +92,7 @@ class Invocation:
         self._input: Any = given
         self._shown: list[str] = []
         self._fresh: dict[str, object] = {}
+        self._untracked: dict[str, object] = {}
         self._pending: tuple[Interrupt, ...] = ()
         self._is_returned = False
         self._breakpoints = set[str]()
@@ -326,12 +328,20 @@ class Invocation:
         ours: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
         # With "async", a node could change the state in place before it is stored, or wait for a write that has failed.
         options = {**self._options, "durability": SYNC_DURABILITY}
+        channels = cast("Any", self._graph).channels
+        if untracked := [key for key in self._graph.stream_channels_list if isinstance(channels[key], UntrackedValue)]:
+            options |= {"output_keys": untracked, "stream_mode": "values", "version": "v1"}
         ours["configurable"] = configurable
         with _as_root_graph(), tasks.following():
             hooked = hooks(tasks.on_question, tasks.on_call, self._graph.store)
             config = merge_configs({"configurable": hooked}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
-            await cast("Any", self._graph).ainvoke(self._input, config, **options)
+            output = await cast("Any", self._graph).ainvoke(self._input, config, **options)
+        self._untracked = {key: output[key] for key in untracked if key in (output or ())}
+
+    def values(self, state: StateSnapshot) -> Any:
+        """Return a state's values, with the `UntrackedValue` keys that this call has set. No checkpoint has those."""
+        return {**state.values, **self._untracked} if self._untracked else state.values
 
     async def refuse_invalid_answer(self, error: Exception) -> None:
         """Refuse the call if its answer has failed a `response_schema`, and let the interrupt take another answer."""

@@ -163,14 +163,15 @@ async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Grap
         error = None  # it is not what ended the saga
     if saga.outcome is None:
         state = await invocation.state()
-        return GraphRun(saga.saga_id, None, state.values, await invocation.returns(state), error)
+        return GraphRun(saga.saga_id, None, invocation.values(state), await invocation.returns(state), error)
     final = await invocation.final() if isinstance(saga.outcome, Committed) else None
     if isinstance(saga.outcome, Committed) and await (saga.lacks_last_steps() if final else invocation.thread.inputs()):
         raise GraphRunError(
             f"saga {saga.saga_id!r} was committed outside run_graph, so the graph's remaining nodes, questions and "
             "last steps will not run; read its steps with client.get"
         )
-    return GraphRun(saga.saga_id, saga.outcome, final.values if final else await invocation.last_values(), (), error)
+    values = invocation.values(final) if final else await invocation.last_values()
+    return GraphRun(saga.saga_id, saga.outcome, values, (), error)
 
 
 async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
@@ -238,10 +239,10 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     done = {each.step for each in found.intents if each.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
     if missing := [step for step in ending.required_steps if saga.tasks.name_step(step) not in done]:
         return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
-    state = await invocation.choose_final(state)
+    values = invocation.values(await invocation.choose_final(state))
     try:
-        pivot = [ending.pivot(state.values)] if ending.pivot else []
-        await saga.finish(pivot, ending.then(state.values) if ending.then else ())
+        pivot = [ending.pivot(values)] if ending.pivot else []
+        await saga.finish(pivot, ending.then(values) if ending.then else ())
     except (CoordinatorUnavailableError, WaitTimeoutError):
         raise  # the commit may have been accepted
     except Exception as error:  # noqa: BLE001 - the builders are the caller's code

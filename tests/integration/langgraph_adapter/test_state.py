@@ -3,13 +3,14 @@
 import asyncio
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 
 import pytest
 from google.protobuf.wrappers_pb2 import StringValue
 from langchain_core.documents import Document
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import tool
+from langgraph.channels import UntrackedValue
 from langgraph.config import get_store
 from langgraph.errors import InvalidUpdateError
 from langgraph.func import entrypoint, task
@@ -22,6 +23,7 @@ from pydantic import BaseModel, ValidationError
 from amends.langgraph._thread import Thread
 from tests.integration.langgraph_adapter.nodes import asks, buy, buys
 from tests.integration.langgraph_adapter.test_threads import YES
+from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
@@ -177,3 +179,18 @@ async def test_task_may_take_a_tool_and_a_protobuf_message(shop, second):
 
     await shop.start(graph := shop.chain(orders))
     assert (await shop.run(graph, YES)).status == ("committed" if second == ("order", "tea") else "compensated")
+
+
+@pytest.mark.parametrize("options", [{}, {"version": "v2", "stream_mode": "updates"}])
+async def test_pivot_and_then_get_untracked_values(shop, options):
+    class Private(Loose):
+        card: Annotated[str, UntrackedValue]
+
+    def pays(state):
+        return take(Item(state["card"]))
+
+    builder = StateGraph(Private, output_schema=Loose).add_edge(START, "asks")
+    builder.add_sequence([asks, ("reads", lambda _: {"card": "visa"}), ("ends", lambda _: {"value": 1})])
+    for given in ({}, YES):
+        run = await shop.run(builder.compile(shop.saver), given, pivot=pays, then=lambda s: [pays(s)], **options)
+    assert (run.status, run.values, shop.log) == ("committed", {"value": 1, "card": "visa"}, ["visa", "visa"])
