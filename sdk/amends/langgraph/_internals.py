@@ -47,6 +47,7 @@ INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume_
 NO_WRITES_CHANNEL = "__no_writes__"
 SUBGRAPH_COUNTER, CALL_COUNTER = "subgraph_counter", "call_counter"
 RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
+CHECKPOINTER_KEY, DURABILITY_KEY = "__pregel_checkpointer", "__pregel_durability"
 COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
 
@@ -154,17 +155,14 @@ def resume_only_own_call(call: Mapping[str, Any], caller: str) -> None:
             config["configurable"] = {**config["configurable"], RESUMING_KEY: _ResumesOwnCall(caller)}
 
 
-class _SyncWithCheckpointer(str):
-    """Subgraphs inherit the durability, and LangGraph raises AttributeError for "sync" with `checkpointer=False`."""
+def map_writes(config: Any, function: Callable[[Any], Any]) -> None:
+    """Pass the writes of a starting task through a function. The caller of a `@task` still gets the original result."""
+    send = config["configurable"]["__pregel_send"]
 
-    __slots__ = ()
-    __hash__ = str.__hash__
+    def mapped(writes: Iterable[object]) -> None:
+        send(function(list(writes)))
 
-    def __eq__(self, other: object) -> bool:
-        return other == str(self) and cast("Any", currentframe()).f_back.f_locals.get("checkpointer", True) is not None
-
-
-SYNC_DURABILITY = _SyncWithCheckpointer("sync")
+    config["configurable"]["__pregel_send"] = mapped
 
 
 def input_keys(runnable: Any) -> Container[object] | None:
@@ -389,14 +387,14 @@ async def _probe_resume() -> bool:
             resume_only_own_call(starting_call(), "caller")
 
     async def echo(state: object) -> object:
-        return state
+        map_writes(get_config(), list)
+        return state if get_config().get("configurable", {})[DURABILITY_KEY] == "async" else None
 
     def around(node: object) -> Any:
         return cast("Any", StateGraph)(dict).add_node("node", node).add_edge(START, "node")
 
-    inner = around(around(echo).compile(checkpointer=False)).compile(checkpointer=True)
-    graph = around(inner).compile(InMemorySaver(), interrupt_before=["node"])
-    config: Any = {"configurable": {"thread_id": "1"}, "callbacks": [Handler()]}
+    graph = around(around(echo).compile(checkpointer=True)).compile(interrupt_before=["node"])
+    config: Any = {"configurable": {"thread_id": "1", CHECKPOINTER_KEY: InMemorySaver()}, "callbacks": [Handler()]}
     inputs = {"order": 1}, None, {"order": 2}, None
-    results = [await graph.ainvoke(given, config, durability=SYNC_DURABILITY) for given in inputs]
+    results = [await graph.ainvoke(given, config, durability="async") for given in inputs]
     return bool(results[-1] == {"order": 2})

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import uuid4
 
+from langchain_core.messages import BaseMessage
 from langchain_core.runnables.config import merge_configs, var_child_runnable_config
 from langgraph.channels import UntrackedValue
 from langgraph.errors import is_invalid_resume
@@ -17,8 +18,8 @@ from amends._client.session import is_open
 from amends.errors import SagaNotFoundError
 from amends.langgraph._edits import Edits
 from amends.langgraph._internals import (
+    CHECKPOINTER_KEY,
     RESUME_CHANNEL,
-    SYNC_DURABILITY,
     command_writes,
     handler_questions,
     hooks,
@@ -39,6 +40,7 @@ from amends.langgraph._thread import (
     recorded,
 )
 from amends.langgraph._turns import Turn
+from amends.langgraph._writes import copied
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Generator, Iterable
@@ -326,17 +328,17 @@ class Invocation:
         withdraws = self._is_returned and all(each.id not in answers for each in self._pending)
         await tasks.questions.recall(self.thread, answers, list(self._fresh), () if withdraws else self._pending)
         ours: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
-        # With "async", a node could change the state in place before it is stored, or wait for a write that has failed.
-        options = {**self._options, "durability": SYNC_DURABILITY}
+        options = {**self._options, "durability": "async"}  # each task waits for its checkpoint in `Writes`
         channels = cast("Any", self._graph).channels
         if untracked := [key for key in self._graph.stream_channels_list if isinstance(channels[key], UntrackedValue)]:
             options |= {"output_keys": untracked, "stream_mode": "values", "version": "v1"}
-        ours["configurable"] = configurable
+        ours["configurable"] = {**configurable, CHECKPOINTER_KEY: tasks.writes.watch(self.thread.saver)}
         with _as_root_graph(), tasks.following():
             hooked = hooks(tasks.on_question, tasks.on_call, self._graph.store)
             config = merge_configs({"configurable": hooked}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
-            output = await cast("Any", self._graph).ainvoke(self._input, config, **options)
+            output = await cast("Any", self._graph).ainvoke(_copy_input(self._input), config, **options)
+        tasks.writes.check()
         self._untracked = {key: output[key] for key in untracked if key in (output or ())}
 
     def values(self, state: StateSnapshot) -> Any:
@@ -517,6 +519,13 @@ def _as_root_graph() -> Generator[None]:
         yield
     finally:
         var_child_runnable_config.reset(token)
+
+
+def _copy_input(given: Any) -> object:
+    """Keep nodes from changing an input that the caller may repeat. Messages must still get their ids in place."""
+    if isinstance(cast("object", given), Command):
+        return replace(given, update=_copy_input(given.update))
+    return copied(given, shared=(BaseMessage,))
 
 
 def _answers_by_id(resume: object, pending: list[str]) -> dict[str, object]:

@@ -110,7 +110,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         metadata: As for `SagaClient.start`.
         wait_timeout: As for `SagaClient.open`. It also limits the wait for another call.
         timeout: An alias of `saga_timeout`.
-        **options: Passed to `graph.ainvoke`, for example `context`. `durability` is always "sync".
+        **options: Passed to `graph.ainvoke`, for example `context`. `durability` has no effect.
 
     Raises:
         GraphRunError: The call does not fit the thread or the saga. Neither has changed.

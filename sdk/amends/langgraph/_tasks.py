@@ -29,12 +29,14 @@ from amends.langgraph._attempts import Attempt, Position, ToolCall, are_parallel
 from amends.langgraph._executor import NodeRunner, Watchdog
 from amends.langgraph._internals import (
     CALL_COUNTER,
+    DURABILITY_KEY,
     SUBGRAPH_COUNTER,
     TASK_KEY,
     Unanswered,
     input_keys,
     is_by_id,
     is_call,
+    map_writes,
     resume_only_own_call,
     skip_calls,
     slot_of,
@@ -59,12 +61,14 @@ from amends.langgraph._reasons import (
     UNDELIVERED,
     UNKNOWN,
     UNREAD,
+    UNSTORED,
     VANISHED,
     dropped_error,
 )
 from amends.langgraph._records import Record, Records, node_of
 from amends.langgraph._retries import Runs
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
+from amends.langgraph._writes import Writes, copied
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
@@ -107,7 +111,7 @@ class Tasks(GraphCallbackHandler):
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started = self.at_breakpoint = False
         self.lost, self.breakpoints, self.subgraph_nodes = set[str](), set[str](), set[str]()
-        self.questions, self.watchdog = Questions(self._note), Watchdog()
+        self.questions, self.watchdog, self.writes = Questions(self._note), Watchdog(), Writes()
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
         self._root: UUID | None = None
@@ -159,6 +163,7 @@ class Tasks(GraphCallbackHandler):
             if attempt.parent is not None:
                 number = attempt.parent.subgraph_number(attempt.graph) if attempt.arguments is None else ""
                 attempt.place = f"{attempt.parent.place}|{number} {attempt.place}"
+            self._protect_state(attempt, call.get("config") or {})
             self._begin(attempt)
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
@@ -326,7 +331,7 @@ class Tasks(GraphCallbackHandler):
         places = {each.checkpoint_id: each.task for each in reversed(path)}
         self._requesters[step] = set(places.values())
         self.lost.discard(step)
-        await self._thread.wait_for(path[0].checkpoint_id)
+        self.writes.check()
         await self._thread.note(STEP_NOTE, f"{step} {places}", [step, places])
         if any(step not in claimed for claimed in await self._thread.notes(COMMIT_NOTE)):
             raise GraphRunError(f"another run has ended the graph without step {step!r}")
@@ -361,6 +366,11 @@ class Tasks(GraphCallbackHandler):
         await self._read()
         return self._unfinished(math.inf)
 
+    async def wait_for_checkpoint(self, run_id: UUID) -> None:
+        """Hold a node until its checkpoint is stored, so that a restart gives it the same state."""
+        if (attempt := self._runs.get(run_id)) is not None and attempt.checkpoint_id:
+            await self.writes.wait_for(attempt.graph, attempt.checkpoint_id)
+
     async def store(self) -> None:
         """Store the records of the attempts that have ended, before LangGraph stores their results."""
         await self.store_notes()
@@ -373,8 +383,6 @@ class Tasks(GraphCallbackHandler):
 
         A crash at any other superstep may have come at a breakpoint.
         """
-        if self.started:
-            await self._thread.stored_input()  # an `@entrypoint` may change its input in place
         for kind, value in [note for note, stored in self._notes.copy().items() if not stored]:
             await self._thread.note(kind, str(value), list(value))
             self._notes[kind, value] = True
@@ -429,6 +437,17 @@ class Tasks(GraphCallbackHandler):
             caller.changed.add(namespace)
             if (USED_NOTE, call) in self._notes:
                 raise self._refuse(caller, CHANGED_INPUT)
+
+    def _protect_state(self, attempt: Attempt, config: Mapping[str, Any]) -> None:
+        """Keep a change in place out of the values that a restart loads."""
+        address = config.get("configurable", {})
+        if address.get(DURABILITY_KEY) == "exit":
+            raise self._refuse(attempt.nesting[0], UNSTORED)
+        parents = dict(address.get("checkpoint_map", {}))
+        if (own := parents.pop(attempt.graph, "")) not in parents.values():
+            attempt.checkpoint_id = own
+        if address and attempt.arguments is not None:
+            map_writes(config, copied)  # a sync subgraph calls the checkpointer only in a background thread
 
     def _begin(self, attempt: Attempt) -> None:
         self.started = True
@@ -663,7 +682,7 @@ class Tasks(GraphCallbackHandler):
 
 
 class _Store(BaseCallbackHandler):
-    """Makes a task wait for `Tasks.store`. `Tasks` is sync, because a sync subgraph reports to it too.
+    """Makes a task wait for the checkpointer. `Tasks` is sync, because a sync subgraph reports to it too.
 
     LangChain calls handlers in any order, so this one reports each event itself. `Tasks` ignores the second report.
     """
@@ -674,8 +693,10 @@ class _Store(BaseCallbackHandler):
         self._tasks = tasks
 
     async def on_chain_start(self, serialized: Any, inputs: Any, **details: Any) -> None:
-        if asyncio.get_running_loop() is self._tasks.loop:
+        if is_async := asyncio.get_running_loop() is self._tasks.loop:
             self._tasks.on_chain_start(serialized, inputs, **details)
+        await self._tasks.wait_for_checkpoint(details["run_id"])
+        if is_async:
             await self._tasks.store_notes()
 
     async def on_chain_end(self, outputs: Any, **details: Any) -> None:

@@ -6,7 +6,6 @@ and otherwise ignores. Notes are kept with the checkpoint of the saga's input, w
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
@@ -25,13 +24,12 @@ from amends.errors import AmendsError
 from amends.langgraph._internals import routed_nodes, sent_nodes, triggers, waiting_tasks
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+    from collections.abc import AsyncIterator, Iterable, Mapping
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
 
 SAGA_KEY = "amends_saga_id"
-STORE_POLL_S, STORE_TIMEOUT_S = 0.01, 60.0
 MAX_EXACT_FLOAT = 2**53
 
 
@@ -45,12 +43,12 @@ class Thread:
     def __init__(self, checkpointer: object, config: RunnableConfig, saga_id: str) -> None:
         if not isinstance(checkpointer, BaseCheckpointSaver):
             raise GraphRunError("compile the graph with a checkpointer: only its checkpoints show that it has ended")
-        self._saver: BaseCheckpointSaver[Any] = checkpointer
-        serde = self._saver.serde
+        self.saver: BaseCheckpointSaver[Any] = checkpointer
+        serde = self.saver.serde
         self._serde = serde.serde if isinstance(serde, EncryptedSerializer) else serde  # ciphertexts never repeat
         if (thread_id := config.get("configurable", {}).get("thread_id")) is None:
             raise GraphRunError('config needs {"configurable": {"thread_id": ...}}')
-        self.id, self._saga_id, self._stored = str(thread_id), saga_id, ""
+        self.id, self._saga_id = str(thread_id), saga_id
         self._input: RunnableConfig | None = None
 
     def at(self, checkpoint_id: str | None = None, namespace: str = "") -> RunnableConfig:
@@ -103,18 +101,18 @@ class Thread:
             return self.digest(model.model_dump(include={key}))
 
     async def get(self, namespace: str = "", checkpoint_id: str | None = None) -> CheckpointTuple | None:
-        return await self._saver.aget_tuple(self.at(checkpoint_id, namespace))
+        return await self.saver.aget_tuple(self.at(checkpoint_id, namespace))
 
     async def latest_of(self, saga_id: str) -> CheckpointTuple | None:
         """Return the latest checkpoint that a run of this saga wrote."""
-        found = [each async for each in self._saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
+        found = [each async for each in self.saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
         return found[0] if found else None
 
     async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:
         """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
         heads: dict[str, CheckpointTuple] = {}
-        async for each in self._saver.alist(thread, filter={SAGA_KEY: saga_id} if saga_id else None):
+        async for each in self.saver.alist(thread, filter={SAGA_KEY: saga_id} if saga_id else None):
             heads.setdefault(each.config.get("configurable", {})["checkpoint_ns"], each)
         return heads
 
@@ -122,7 +120,7 @@ class Thread:
         """Return the targets of `goto` and `Send` that LangGraph ignores, because their graph has no such node."""
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
         routed, known, passed = set[tuple[str, str]](), {("", node) for node in root_nodes}, set[str | None]()
-        async for each in self._saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
+        async for each in self.saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
             namespace: str = each.config.get("configurable", {})["checkpoint_ns"]
             seen = (*routed_nodes(each.checkpoint["channel_versions"]), *each.checkpoint["versions_seen"])
             known.update((namespace, node) for node in seen)
@@ -138,7 +136,7 @@ class Thread:
     async def lineage(self, namespace: str = "", checkpoint_id: str | None = None) -> AsyncIterator[CheckpointTuple]:
         """Yield a checkpoint and its ancestors, back to the input that started the graph."""
         current: RunnableConfig | None = self.at(checkpoint_id, namespace)
-        while current is not None and (found := await self._saver.aget_tuple(current)) is not None:
+        while current is not None and (found := await self.saver.aget_tuple(current)) is not None:
             yield found
             current = None if found.metadata.get("source") == "input" else found.parent_config
 
@@ -166,24 +164,15 @@ class Thread:
 
     async def inputs(self) -> list[CheckpointTuple]:
         """Return the checkpoints of the saga's input, oldest first. Concurrent starts each write one."""
-        found = self._saver.alist(self.at(), filter={SAGA_KEY: self._saga_id, "source": "input"})
+        found = self.saver.alist(self.at(), filter={SAGA_KEY: self._saga_id, "source": "input"})
         return [each async for each in found][::-1]
-
-    async def wait_for(self, checkpoint_id: str) -> None:
-        """Wait until LangGraph has stored a checkpoint, so that a kill restarts its tasks and nothing before them."""
-        if checkpoint_id != self._stored:
-            await _stored(lambda: self.get("", checkpoint_id))
-            self._stored = checkpoint_id
-
-    async def stored_input(self) -> RunnableConfig:
-        """Wait for the checkpoint of the saga's input, which LangGraph stores in the background with any durability."""
-        self._input = self._input or cast("RunnableConfig", (await _stored(self.inputs))[0].config)
-        return self._input
 
     async def note(self, kind: str, key: str, value: object) -> None:
         """Store a note, unless its key has one: a checkpointer keeps the first write of a task id."""
-        place = await self.stored_input()
-        await self._saver.aput_writes(place, [(kind, value)], str(uuid5(NAMESPACE_OID, f"{kind} {key}")))
+        self._input = place = self._input or next((each.config for each in await self.inputs()), None)
+        if place is None:
+            raise GraphRunError(f"thread {self.id!r} has no checkpoint of the saga's input")
+        await self.saver.aput_writes(place, [(kind, value)], str(uuid5(NAMESPACE_OID, f"{kind} {key}")))
 
     async def notes(self, kind: str) -> list[Any]:
         writes = (write for each in await self.inputs() for write in each.pending_writes or ())
@@ -194,17 +183,6 @@ def _declares_class(annotation: object) -> bool:
     """Whether a type annotation names a model or a dataclass."""
     is_model = isinstance(annotation, type) and BaseModel in annotation.__mro__
     return is_model or is_dataclass(annotation) or any(map(_declares_class, get_args(annotation)))
-
-
-async def _stored(read: Callable[[], Awaitable[Any]]) -> Any:
-    """Poll, because a checkpointer has no event."""
-    for _ in range(int(STORE_TIMEOUT_S / STORE_POLL_S)):
-        if found := await read():
-            return found
-        await asyncio.sleep(STORE_POLL_S)
-    raise GraphRunError(
-        "the graph's checkpointer has not stored this node's checkpoint; a subgraph must not have its own"
-    )
 
 
 def lost_nodes(checkpoint: CheckpointTuple | None, tasks: Mapping[str, str]) -> set[str]:

@@ -1,0 +1,111 @@
+"""Follows the writes of one run to its checkpointer.
+
+LangGraph writes in the background, and shares the values with code that may change them in place. `durability="sync"`
+does not wait for an input, an update or the result of a `@task`, and fails in a subgraph with `checkpointer=False`. So
+each task waits here for its checkpoint, and the checkpointer gets a copy of each pending write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import contextmanager
+from copy import copy, deepcopy
+from functools import wraps
+from typing import TYPE_CHECKING, Any, cast
+
+from langgraph.checkpoint.base import TranscriptConflictError
+
+from amends.langgraph._thread import GraphRunError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Generator
+
+    from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointTuple
+
+POLL_S, TIMEOUT_S = 0.002, 60.0
+
+
+class Writes:
+    """The checkpoints that one run has loaded or stored, and its first failed write."""
+
+    def __init__(self) -> None:
+        self._stored: dict[str, set[str]] = {}
+        self._error: Exception | None = None
+
+    def watch(self, saver: BaseCheckpointSaver[Any]) -> BaseCheckpointSaver[Any]:
+        """Return a shallow copy of a checkpointer that reports to this object. A sync subgraph uses `put`."""
+
+        def get_tuple(config: Any) -> CheckpointTuple | None:
+            return self._loaded(config, saver.get_tuple(config))
+
+        async def aget_tuple(config: Any) -> CheckpointTuple | None:
+            return self._loaded(config, await saver.aget_tuple(config))
+
+        def put(config: Any, checkpoint: Checkpoint, *rest: Any) -> object:
+            with self._writing(config, checkpoint["id"]):
+                return saver.put(config, checkpoint, *rest)
+
+        async def aput(config: Any, checkpoint: Checkpoint, *rest: Any) -> object:
+            with self._writing(config, checkpoint["id"]):
+                return await saver.aput(config, checkpoint, *rest)
+
+        async def write(config: Any, *rest: Any, **options: Any) -> None:
+            with self._writing(config):
+                await saver.aput_writes(config, *rest, **options)
+
+        @wraps(saver.aput_writes)  # LangGraph reads the signature
+        def aput_writes(config: Any, writes: Any, *rest: Any, **options: Any) -> Awaitable[None]:
+            return write(config, copied(list(writes)), *rest, **options)  # a coroutine would copy too late
+
+        def with_allowlist(allowed: Any) -> object:
+            return self.watch(saver.with_allowlist(allowed))
+
+        watched = copy(saver)
+        vars(watched).update(get_tuple=get_tuple, aget_tuple=aget_tuple, with_allowlist=with_allowlist)
+        vars(watched).update(put=put, aput=aput, aput_writes=aput_writes)
+        return watched
+
+    def check(self) -> None:
+        """Raise the error of a failed write. LangGraph drops it if a subgraph pauses."""
+        if self._error is not None:
+            raise self._error
+
+    async def wait_for(self, namespace: str, checkpoint_id: str) -> None:
+        """Wait until a checkpoint is stored, if its graph has a checkpointer. This polls, to work in any thread."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while self._error is None and namespace in self._stored and checkpoint_id not in self._stored[namespace]:
+            if time.monotonic() > deadline:
+                self._error = GraphRunError(f"the checkpointer has not stored a checkpoint in {TIMEOUT_S:.0f} seconds")
+            await asyncio.sleep(POLL_S)
+        self.check()
+
+    def _ids(self, config: Any) -> set[str]:
+        return self._stored.setdefault(config["configurable"].get("checkpoint_ns", ""), set())
+
+    def _loaded(self, config: Any, found: CheckpointTuple | None) -> CheckpointTuple | None:
+        self._ids(config).update([found.checkpoint["id"]] if found else [])
+        return found
+
+    @contextmanager
+    def _writing(self, config: Any, *checkpoint_ids: str) -> Generator[None]:
+        try:
+            yield
+        except Exception as error:
+            if not isinstance(error, TranscriptConflictError):  # LangGraph repeats that write on a fork
+                self._error = self._error or error
+            raise
+        self._ids(config).update(checkpoint_ids)
+
+
+def copied(value: Any, shared: tuple[type, ...] = (BaseException,)) -> Any:
+    """Return a deep copy. Instances of `shared`, and parts that cannot be copied, stay as they are."""
+    kind: Any = type(cast("object", value))
+    if kind is dict:
+        return {key: copied(each, shared) for key, each in value.items()}
+    if kind in (list, tuple):
+        return kind(copied(each, shared) for each in value)
+    try:
+        return value if issubclass(kind, shared) else deepcopy(value)
+    except Exception:  # noqa: BLE001 - the checkpointer decides whether it can store the value
+        return value

@@ -1,0 +1,116 @@
+"""Changes in place, and failed or late writes, do not alter what a thread's checkpoints hold."""
+
+import asyncio
+import operator
+from typing import Annotated, TypedDict
+
+import pytest
+from langchain_core.messages import HumanMessage
+from langgraph.func import entrypoint, task
+from langgraph.graph import START, StateGraph
+from langgraph.types import Command, interrupt
+
+from tests.integration.langgraph_adapter.nodes import asks, buys
+from tests.integration.langgraph_adapter.test_state import Loose, chain
+from tests.integration.langgraph_adapter.test_threads import YES
+from tests.support.waiting import pause
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def slow_writes(shop, monkeypatch):
+    """Delay LangGraph's writes, so that the adapter's notes and the nodes overtake them."""
+
+    def delayed(write):
+        async def slow(config, written, *rest):
+            if isinstance(written, dict) or not written[0][0].startswith("amends_"):
+                for _ in range(5):
+                    await pause()
+            return await write(config, written, *rest)
+
+        return slow
+
+    for name in ("aput", "aput_writes"):
+        monkeypatch.setattr(shop.saver, name, delayed(getattr(shop.saver, name)))
+
+
+def adds_fee(state):
+    state["value"].append("fee")
+    interrupt("approve?")
+    return state
+
+
+@pytest.mark.usefixtures("slow_writes")
+@pytest.mark.parametrize("source", ["task", "input"])
+@pytest.mark.parametrize("kind", ["async", "sync"])
+async def test_change_in_place_does_not_reach_a_stored_task_result_or_subgraph_input(shop, source, kind):
+    @task
+    def cart():
+        return {"value": ["tea"]}
+
+    @entrypoint()
+    def orders(state):
+        return adds_fee(cart().result() if source == "task" else state)
+
+    async def awaits(_):
+        return await orders.ainvoke({"value": ["tea"]})
+
+    node = awaits if kind == "async" else lambda _: orders.invoke({"value": ["tea"]})
+    await shop.run(graph := chain(Loose, node, saver=shop.saver), {})
+    assert (await shop.run(graph, YES)).values == {"value": ["tea", "fee"]}
+
+
+@pytest.mark.usefixtures("slow_writes")
+async def test_change_in_place_does_not_reach_a_stored_update(shop):
+    await shop.run(graph := chain(Loose, adds_fee, saver=shop.saver), {"value": []})
+    await shop.run(graph, command := Command(update={"value": ["tea"]}))
+    assert ((await shop.run(graph, YES)).values, command.update) == ({"value": ["tea", "fee"]}, {"value": ["tea"]})
+
+
+@pytest.mark.usefixtures("slow_writes")
+async def test_reducer_does_not_change_a_stored_node_result(shop):
+    class Cart(TypedDict):
+        value: Annotated[list | None, operator.iadd]
+
+    builder = StateGraph(Cart).add_node(asks).add_edge(START, "asks")
+    for name in ("cup", "tea"):
+        builder.add_node(name, lambda _, name=name: {"value": [name]}).add_edge(START, name)
+    await shop.run(graph := builder.compile(shop.saver), {})
+    assert (await shop.run(graph, YES)).values == {"value": ["cup", "tea"]}
+
+
+async def test_input_can_be_repeated_after_a_node_has_changed_it(shop):
+    graph, given = chain(Loose, adds_fee, saver=shop.saver), {"value": ["tea"]}
+    assert [(await shop.run(graph, given)).status for _ in range(2)] == ["paused", "paused"]
+
+
+async def test_message_that_each_turn_passes_again_is_added_once(shop):
+    graph, given = shop.chain(buys("tea")), {"messages": [HumanMessage("hello")]}
+    assert [len((await shop.run(graph, given, saga_id=turn)).values["messages"]) for turn in "ab"] == [1, 1]
+
+
+async def test_subgraph_that_stores_its_state_on_exit_is_refused(shop):
+    async def delegates(_):
+        await chain(Loose, adds_fee).ainvoke({"value": []}, durability="exit")
+
+    run = await shop.start(shop.chain(delegates))
+    assert (run.status, 'durability="exit"' in str(run.error)) == ("compensated", True)
+
+
+@pytest.mark.parametrize("kind", ["graph", "entrypoint"])
+async def test_failed_first_write_rolls_back_at_once(shop, monkeypatch, kind):
+    async def fails(*_):
+        await pause()
+        raise OSError("the disk is full")
+
+    monkeypatch.setattr(shop.saver, "aput", fails)
+    graph = shop.chain(buys("tea")) if kind == "graph" else entrypoint(shop.saver)(buys("tea"))
+    run = await asyncio.wait_for(shop.start(graph), 10)
+    assert (run.status, type(run.error), shop.log) == ("compensated", OSError, [])
+
+
+async def test_failed_write_in_a_subgraph_that_pauses_rolls_back(shop):
+    inner = shop.chain(lambda _: {"notes": [object()]}, asks, subgraph=True, interrupt_after=["n0"])
+    run = await shop.start(shop.chain(inner))
+    assert (run.status, type(run.error)) == ("compensated", TypeError)
