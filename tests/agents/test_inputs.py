@@ -370,3 +370,25 @@ async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
     picker.before_model_callback = lambda callback_context, llm_request: nothing
     status, reason = await chat.send("a third")
     assert (status, "no agent wrote" in reason, len(effects)) == ("compensated", True, 1)
+
+
+@pytest.mark.parametrize("is_tool", [False, True])
+@rehearsed
+async def test_option_from_an_earlier_turn_reaches_one_order_and_never_becomes_a_default(chat, is_tool):
+    def choose(speed: str, tool_context):
+        tool_context.state["speed"] = speed or None
+
+    order = chat.sequence(saga_stage(work, request=lambda state: Job(state.get("speed") or "standard")))
+    root = agent("root", ("choose", {"speed": "express"}), tool=choose, sub_agents=[] if is_tool else [order])
+    root.tools += [AgentTool(order)] * is_tool
+    buy = ("Pipeline", {"request": "go"}) if is_tool else ("transfer_to_agent", {"agent_name": "Pipeline"})
+
+    async def turn(call):
+        root.model.calls.append(call)
+        return await chat.send("next")
+
+    await chat.start(root)
+    assert await turn(buy) == COMMITTED
+    assert "its value may be another order's" in (await turn(buy))[1]
+    await turn(("choose", {"speed": ""}))
+    assert (await turn(buy), effects) == (COMMITTED, ["express", "standard"])

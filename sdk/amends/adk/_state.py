@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import cached_property, partial, reduce
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, cast
 
 from google.adk.agents.base_agent import BaseAgent
@@ -16,7 +17,7 @@ from google.adk.tools.agent_tool import AgentTool
 from google.adk.utils.instructions_utils import inject_session_state
 from pydantic import PydanticUserError, TypeAdapter
 
-from amends.adk._arguments import without_fence
+from amends.adk._arguments import InvalidInputError, without_fence
 from amends.adk._copies import Hidden, check_request, hidden_in
 from amends.adk._given import calling_tools
 from amends.adk._history import PLANS, STATE_KEYS, STEP, USER, active_events, ancestors, descendants, text_of, writes
@@ -58,6 +59,10 @@ class StaleInputError(KeyError):
 
     def __str__(self) -> str:
         return str(self.args[0])
+
+
+class _EarlierValueError(InvalidInputError):
+    """A value may be meant for this order or an earlier one. It is no `KeyError`, so `get` sends no default."""
 
 
 def output_keys(agents: Iterable[BaseAgent]) -> set[str]:
@@ -314,9 +319,26 @@ class FreshState(Mapping[str, Any]):
             raise StaleInputError(f"only a later invocation wrote the state key {key!r}")
         is_default = write in self._before and self._run.sequence.find_sub_agent(write.author) is None
         is_default &= "saga_status" not in write.actions.state_delta  # An `AgentTool` forwards a saga's outputs.
-        if write.author != USER and not is_default and (is_output or self._stage is not None):
+        value = write.actions.state_delta[key]
+        if write.author == USER or is_default:
+            return value
+        if is_output:
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
-        return write.actions.state_delta[key]
+        if self._stage is not None and value and not self._is_unused(write, key, self._events[:start]):
+            raise _EarlierValueError(
+                f"no agent wrote the state key {key!r} in this run, and its value may be another order's: "
+                "write it again, set it to None after each order, or keep it in a user: key"
+            )
+        if self._stage is not None:
+            self._copies[key] = value
+        return value
+
+    def _is_unused(self, write: Event, key: str, earlier: list[Event]) -> bool:
+        """Return whether code outside the sequence wrote a value in an earlier turn, and no saga has run since."""
+        since = [*dropwhile(lambda each: each is not write, earlier)]
+        is_plan = text_of(write) or any(getattr(each, "output_key", None) == key for each in self._agents)
+        is_outside = bool(since) and self._run.sequence.find_sub_agent(write.author) is None
+        return is_outside and not is_plan and not any("saga_id" in each.actions.state_delta for each in since)
 
     def _source(self, key: str, event: Event | None) -> str | None:
         """Return the step whose response a key holds, if that response has sensitive fields."""
@@ -331,7 +353,11 @@ class FreshState(Mapping[str, Any]):
         return self._run.steps.responses()
 
     def __iter__(self) -> Iterator[str]:
-        return iter([key for key in self._keys() if key in self])
+        keys = list[str]()
+        for key in self._keys():
+            with suppress(_EarlierValueError):
+                keys += [key] if key in self else []
+        return iter(keys)
 
     def _keys(self) -> list[str]:
         return [key for key in self._state if not key.endswith(SOURCE)]
