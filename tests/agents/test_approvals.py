@@ -149,3 +149,33 @@ async def test_tool_that_a_callback_answers_after_its_approval_rolls_back(chat):
     await chat.start(chat.sequence(buyer), True)
     status, reason = await chat.answer(0)
     assert (status, "was approved, but" in reason, effects) == ("compensated", True, ["reserve", "undo reserve"])
+
+
+@pytest.mark.parametrize("is_stage", [False, True])
+@pytest.mark.parametrize("size", [100, 50])
+@rehearsed
+async def test_approval_of_another_amount_does_not_run_the_shown_one(chat, is_stage, size):
+    staged = saga_stage(work, request=lambda state: Job("a", 100), require_confirmation=True)
+    await chat.start(
+        chat.sequence(staged if is_stage else agent("clerk", ("confirm", {"name": "a", "size": 100}))), True
+    )
+    edited = answer(chat.questions[0])
+    edited.function_response.response["payload"] = {"size": size, "comment": "fine"}
+    status, reason = await chat.send(edited)
+    expected = ("committed", ["a"], False) if size == 100 else ("compensated", [], True)
+    assert (status, effects, "changes 'size'" in reason) == expected
+
+
+@pytest.mark.parametrize("guard", ["callback", "agent"])
+@rehearsed
+async def test_guard_before_the_sequence_aborts_only_that_order(chat, guard):
+    reasons = ["blocked"] if guard == "callback" else []
+
+    def block(callback_context):
+        if reasons:
+            callback_context.state["saga_abort"] = reasons.pop()
+
+    screen = agent("screen", *[("cancel_order", {"reason": "blocked"})] * (guard == "agent"))
+    order = chat.sequence(agent("clerk", "a"), before_agent_callback=block)
+    assert await chat.start(SequentialAgent(name="app", sub_agents=[screen, order])) == ("compensated", "blocked")
+    assert (await chat.send("again"), effects) == (("committed", ""), ["a"])

@@ -12,12 +12,13 @@ from google.genai import types
 
 from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._calls import unfinished_call
-from amends.adk._given import note_assigned
-from amends.adk._history import IN_SAGA, RESTORED, descendants
+from amends.adk._given import Given, note_assigned
+from amends.adk._history import IN_SAGA, RESTORED, descendants, is_parallel
 from amends.adk._own_steps import judge_skipped, record_steps
 from amends.adk._past_events import Skipped, wrap_run_async
 from amends.adk._replays import check_overwritten, end_replay
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
+from amends.adk._routing import misrouted_answer
 from amends.adk._run import CURRENT
 from amends.adk._state import record_plans
 from amends.adk._tool import declined
@@ -168,7 +169,7 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
     name = cast("BaseAgent", ctx.agent).name
     finished: list[str] = ctx.agent_states.get(name, {}).get("finished", [])
     to_skip, is_outermost = Counter(finished), agents is run.agents
-    for agent in agents:
+    for number, agent in enumerate(agents, 1):
         if to_skip[agent.name] > 0:
             to_skip[agent.name] -= 1
             continue
@@ -183,7 +184,8 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
         if any(each.is_open for each in calls):
             return
         reason = _unfinished_call(run, agent, calls, is_outermost=is_outermost)
-        if reason := reason or (skipped_stage(run) if is_outermost else ""):
+        later = [each for each in agents[number:] if not to_skip[each.name]]
+        if reason := reason or (skipped_stage(run, later) if is_outermost else ""):
             await run.fail(reason)
             return
         finished = [*finished, agent.name]
@@ -254,6 +256,15 @@ def note_assignment(values: Mapping[str, object]) -> None:
         run.abort_request, run.ctx.session.state[_ABORT] = values[_ABORT], None
 
 
+def earlier_abort(ctx: InvocationContext, given: Given) -> object:
+    """Return the `saga_abort` that this invocation has set for a saga that begins now, as a guard before it does."""
+    own = (each for each in (*given.outer, *ctx.session.events) if each.invocation_id == ctx.invocation_id)
+    changes = [each for each in own if _ABORT in each.actions.state_delta and not is_parallel(each.branch, ctx.branch)]
+    if not changes or IN_SAGA in (changes[-1].custom_metadata or {}):
+        return None
+    return changes[-1].actions.state_delta[_ABORT] or None
+
+
 def _abort_request(run: Run) -> object:
     """Return this saga's value of `saga_abort`. The session may have that of a concurrent saga."""
     value, events = run.ctx.session.state.get(_ABORT), run.ctx.session.events
@@ -293,9 +304,10 @@ async def _check_pause(run: Run) -> None:
     if await _must_stop(run):
         return
     questions = run.history.questions()
+    misrouted = (misrouted_answer(run.sequence, each.event.author) for each in questions)
     if questions and run.cannot_pause:
         await run.fail(f"{questions[0].event.author} paused, but {run.cannot_pause}")
     elif run.halted and not questions:
         await run.fail("a sub-agent stopped without a result or a question")
-    elif reason := endless_question(run):
+    elif reason := next(filter(None, misrouted), "") or endless_question(run):
         await run.fail(reason)

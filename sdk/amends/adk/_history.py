@@ -27,6 +27,8 @@ STATE_KEYS = "amends.state_keys"
 """On a saga's first event: the keys that the state had. Earlier releases did not record them."""
 GIVEN = "amends.given"
 """On a saga's first event: the digests of the state's values and of the callers' last text. See `Given`."""
+LAYOUT = "amends.layout"
+"""On a saga's first event, and beside `CONTINUES`: the agents that run from there. See `layout_of`."""
 PLANS = "amends.plans"
 """On any event: for the plans of agents that have started, the excluded fields' names and whether any has a secret."""
 STEP = "amends.step"
@@ -102,6 +104,10 @@ class Link(BaseAgent):
     """
 
     mode: str = "task"
+
+
+def is_sequence(node: object) -> bool:
+    return isinstance(node, BaseAgent) and any(isinstance(each.parent_agent, Link) for each in node.sub_agents)
 
 
 def ancestors(agent: BaseAgent) -> Iterable[BaseAgent]:

@@ -19,7 +19,7 @@ from google.adk.agents.context import Context
 from google.adk.workflow import Workflow
 
 from amends.adk._given import CALLER, shown_results
-from amends.adk._history import Link, is_within
+from amends.adk._history import is_sequence, is_within
 from amends.adk._run import CURRENT
 from amends.adk._state import output_keys
 from amends.errors import AmendsError
@@ -109,8 +109,7 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
 
     ADK gives all of a tool's runs one path. A sequence that the tool runs itself has a branch from `on_call_branch`.
     """
-    is_sequence = isinstance(node, BaseAgent) and any(isinstance(each.parent_agent, Link) for each in node.sub_agents)
-    if (tool := _calling_tool(caller)) is None or (is_sequence and tool is caller):
+    if (tool := _calling_tool(caller)) is None or (is_sequence(node) and tool is caller):
         return []
     is_repeat, events = _count_run(tool, f"{caller.node_path}/{name}") > 1, _events_at(caller, name, 1)
     if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):

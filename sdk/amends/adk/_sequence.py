@@ -26,7 +26,7 @@ from amends._client.handle import rollback_error
 from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
-from amends.adk._agents import asking, in_order, is_waiting, new_event, note_assignment, run_agents
+from amends.adk._agents import asking, earlier_abort, in_order, is_waiting, new_event, note_assignment, run_agents
 from amends.adk._append import serialize_appends
 from amends.adk._arguments import InvalidInputError, problems_in
 from amends.adk._assignments import watch_assignments
@@ -35,6 +35,8 @@ from amends.adk._history import (
     CLOSED,
     CONTINUES,
     GIVEN,
+    IN_SAGA,
+    LAYOUT,
     READ,
     RUNNING,
     STATE_KEYS,
@@ -46,6 +48,7 @@ from amends.adk._history import (
     descendants,
     tool_calls,
 )
+from amends.adk._layout import changed_layout, layout_of
 from amends.adk._metadata import keep_metadata
 from amends.adk._outer_call import OuterCall, result_for_schema
 from amends.adk._own_steps import (
@@ -62,6 +65,7 @@ from amends.adk._reruns import ADVICE
 from amends.adk._restarts import is_custom
 from amends.adk._results import RESULT_KEYS, STATUSES, Outcome, outcome_state, results_in, show_results, watch_nodes
 from amends.adk._resume import load_invocation, reload_session
+from amends.adk._routing import hand_over, other_asker
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
 from amends.adk._state import FreshState, output_keys
@@ -174,6 +178,8 @@ class SagaSequence(BaseAgent):
     async def _run_impl(self, *, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
         """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
         await load_invocation(ctx.get_invocation_context())
+        if await hand_over(self, ctx, node_input):
+            return
         outer = CURRENT.get()
         has_route = bool(outer and not outer.is_decided) or tool_above(ctx) is None
         earlier = Place(self, ctx.get_invocation_context()).records
@@ -209,7 +215,11 @@ class SagaSequence(BaseAgent):
         # A runner that a tool starts itself has no watcher, and its state does not reach the outer session.
         if outer and outer.is_decided and WATCHER in ctx.plugin_manager.plugins:
             raise _nested_after_outcome(self)
-        return self._join(ctx, outer) if outer and not outer.is_decided else self._run_saga(ctx, live=live)
+        if outer and not outer.is_decided:
+            return self._join(ctx, outer)
+        if found := other_asker(self, ctx):
+            return found[0].run_async(ctx.model_copy(update={"branch": found[1]}))
+        return self._run_saga(ctx, live=live)
 
     async def _join(self, ctx: InvocationContext, run: Run) -> AsyncGenerator[Event]:
         """Run inside an enclosing sequence's saga. A saga of its own could commit before the outer one fails."""
@@ -400,11 +410,13 @@ class SagaSequence(BaseAgent):
         if record is None and place.is_lost_in_a_crash:
             log.warning(_INSIDE_NODE, self.name)
         given = (record and (record.start.custom_metadata or {}).get(GIVEN)) or place.given_metadata()
-        state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
+        abort = earlier_abort(ctx, place.given)
+        state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": abort}
         state |= {"saga_unproven": False} if ctx.session.state.get("saga_unproven") else {}
         state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
         actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
-        return new_event(ctx, actions, custom_metadata={STATE_KEYS: list(ctx.session.state), GIVEN: given})
+        metadata = {STATE_KEYS: list(ctx.session.state), GIVEN: given, LAYOUT: layout_of(self.sub_agents)}
+        return new_event(ctx, actions, custom_metadata={**metadata, IN_SAGA: True} if abort else metadata)
 
     async def _decide(self, run: Run, record: Record | None, start: Event, place: Place) -> AsyncGenerator[Event]:
         """Run the agents, then commit, abort or pause the saga."""
@@ -472,6 +484,9 @@ class SagaSequence(BaseAgent):
     async def _run_phase(self, run: Run, place: Place) -> AsyncGenerator[Event]:
         """Run agents. If they wait for the user, leave the saga open and make the sequence's parents wait too."""
         ctx, asked = run.ctx, set[str]()
+        if reason := changed_layout(run):
+            await run.fail(reason)
+            return
         try:
             async with aclosing(run_agents(run, _restore_state(run))) as events:
                 async for event in events:
@@ -516,7 +531,7 @@ class SagaSequence(BaseAgent):
                 actions = EventActions(
                     state_delta=dict(state), agent_state={"finished": []} if ctx.is_resumable else None
                 )
-                metadata = {CONTINUES: True, READ: sorted(run.read)}
+                metadata = {CONTINUES: True, READ: sorted(run.read), LAYOUT: layout_of(agents)}
                 yield (decision := new_event(ctx, actions, content=content, custom_metadata=metadata))
             after, content = _after(ctx, run, agents, decision), None
             async with aclosing(self._run_phase(after, place)) as events:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.events import Event, EventActions
+from google.adk.tools.tool_confirmation import ToolConfirmation
 from google.genai import types
 from pydantic import Field
 
@@ -20,6 +21,7 @@ from amends._client.handle import action_intent, unpack
 from amends._client.step_requests import DeferOptions
 from amends._definition.payloads import from_message
 from amends.adk._agents import new_event
+from amends.adk._approvals import check_unedited
 from amends.adk._arguments import InvalidInputError
 from amends.adk._finished import check_repeat
 from amends.adk._history import CONFIRMATION, READ, STEP, writes
@@ -93,6 +95,7 @@ def saga_stage(
         request=request,
         output_key=output_key,
         require_confirmation=require_confirmation,
+        is_named_by_step=not name,
     )
 
 
@@ -104,6 +107,7 @@ class SagaStage(BaseAgent):
     request: Callable[[Mapping[str, Any]], object] | None = Field(exclude=True)
     output_key: str
     require_confirmation: bool
+    is_named_by_step: bool
 
     async def _run_async_impl(self, ctx: InvocationContext) -> AsyncGenerator[Event]:
         """Implement ADK's hook for custom agents."""
@@ -246,6 +250,8 @@ class SagaStage(BaseAgent):
         last = answered.get(keys[-1]) if keys else None
         message, key = request.build(), f"{first}-{len(keys)}"
         shown = (last.call.args or {})["originalFunctionCall"]["args"] if last else None
+        if last and last.answer and shown:
+            check_unedited(self.name, ToolConfirmation.from_response_dict(last.answer.response or {}), shown)
         if shown is not None and (approved := self.action.arguments.approved(message, shown)) is not None:
             return replace(request, build=lambda: approved)
         call: Json = {"id": f"{key}-call", "name": self.name, "args": self.action.arguments.shown(message)}

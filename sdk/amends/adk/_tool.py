@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
+from amends.adk._approvals import check_unedited
 from amends.adk._arguments import InvalidInputError
 from amends.adk._copies import check_request, hidden_in
 from amends.adk._finished import check_repeat
@@ -181,6 +182,7 @@ class SagaTool(BaseTool):
         questions = (each.call for each in calls if each.target and each.target.call.id == context.function_call_id)
         asked = ((each.args or {}).get("toolConfirmation") for each in questions)
         shown = next(filter(None, asked), dict[str, Any]()).get("payload")
+        check_unedited(self.name, context.tool_confirmation, shown or {}, written(arguments, context))
         if (approved := message if shown is None else self.action.arguments.approved(message, shown)) is None:
             raise InvalidInputError(f"the request of {self.name} changed after the user had approved it")
         return approved
