@@ -337,9 +337,18 @@ class Invocation:
             hooked = hooks(tasks.on_question, tasks.on_call, self._graph.store)
             config = merge_configs({"configurable": hooked}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
+            config["configurable"] |= await self._starting_point()
             output = await cast("Any", self._graph).ainvoke(_copy_input(self._input), config, **options)
         tasks.writes.check()
         self._untracked = {key: output[key] for key in untracked if key in (output or ())}
+
+    async def _starting_point(self) -> dict[str, str]:
+        """Start a new saga from the last one's final state, if a duplicate run has written another after it."""
+        latest = await self.thread.get() if self.is_new else None
+        if latest is None or (owner := recorded(latest, SAGA_KEY)) in ("", self._saga_id):
+            return {}
+        chosen = await Thread(self.thread.saver, self._merged, owner).notes(FINAL_NOTE)
+        return {"checkpoint_id": chosen[0]} if chosen and chosen[0] != latest.checkpoint["id"] else {}
 
     def values(self, state: StateSnapshot) -> Any:
         """Return a state's values, with the `UntrackedValue` keys that this call has set. No checkpoint has those."""

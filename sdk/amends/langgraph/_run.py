@@ -32,7 +32,7 @@ from amends.errors import (
 from amends.langgraph._invocation import Invocation
 from amends.langgraph._reasons import UNKNOWN, dropped_error
 from amends.langgraph._saga import CONFIG_KEY, CURRENT, GraphSaga, find_saga
-from amends.langgraph._thread import GraphRunError, checkpoint_of
+from amends.langgraph._thread import TAKEN_OVER, GraphRunError, checkpoint_of
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent
 
@@ -222,7 +222,7 @@ async def _check_end(saga: GraphSaga, invocation: Invocation, state: StateSnapsh
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Return the reason to roll back, if there is one."""
     if not await invocation.owns_thread():
-        return GraphRunError("another run has taken over the thread")
+        return GraphRunError(TAKEN_OVER)
     state = await invocation.state()
     if saga.tasks.lost:
         return dropped_error(saga.tasks.lost)

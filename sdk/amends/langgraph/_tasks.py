@@ -111,7 +111,7 @@ class Tasks(GraphCallbackHandler):
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started = self.at_breakpoint = False
         self.lost, self.breakpoints, self.subgraph_nodes = set[str](), set[str](), set[str]()
-        self.questions, self.watchdog, self.writes = Questions(self._note), Watchdog(), Writes()
+        self.questions, self.watchdog, self.writes = Questions(self._note), Watchdog(), Writes(thread)
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
         self._root: UUID | None = None

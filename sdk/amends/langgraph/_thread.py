@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from langgraph.checkpoint.base import CheckpointTuple
 
 SAGA_KEY = "amends_saga_id"
+TAKEN_OVER = "another run has taken over the thread"
 MAX_EXACT_FLOAT = 2**53
 
 
@@ -107,6 +108,15 @@ class Thread:
         """Return the latest checkpoint that a run of this saga wrote."""
         found = [each async for each in self.saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
         return found[0] if found else None
+
+    async def check_write(self, parent: RunnableConfig) -> None:
+        """Refuse a checkpoint that would hide those of a later saga. A node can outlive its saga's abort or commit."""
+        namespace = parent.get("configurable", {}).get("checkpoint_ns", "")
+        head = None if ":" in namespace else await self.get(namespace)  # no other saga has a namespace with a task id
+        if head is not None and head.checkpoint["id"] != checkpoint_of(parent):
+            inputs = [each async for each in self.saver.alist(self.at(), filter={"source": "input"}, limit=1)]
+            if any(recorded(each, SAGA_KEY) != self._saga_id for each in inputs) and await self.inputs():
+                raise GraphRunError(TAKEN_OVER)
 
     async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:
         """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from langgraph.checkpoint.base import TranscriptConflictError
 
-from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread import GraphRunError, Thread
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Generator
@@ -29,7 +29,8 @@ POLL_S, TIMEOUT_S = 0.002, 60.0
 class Writes:
     """The checkpoints that one run has loaded or stored, and its first failed write."""
 
-    def __init__(self) -> None:
+    def __init__(self, thread: Thread) -> None:
+        self._thread = thread
         self._stored: dict[str, set[str]] = {}
         self._error: Exception | None = None
 
@@ -48,6 +49,7 @@ class Writes:
 
         async def aput(config: Any, checkpoint: Checkpoint, *rest: Any) -> object:
             with self._writing(config, checkpoint["id"]):
+                await self._thread.check_write(config)
                 return await saver.aput(config, checkpoint, *rest)
 
         async def write(config: Any, *rest: Any, **options: Any) -> None:

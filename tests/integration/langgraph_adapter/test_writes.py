@@ -114,3 +114,44 @@ async def test_failed_write_in_a_subgraph_that_pauses_rolls_back(shop):
     inner = shop.chain(lambda _: {"notes": [object()]}, asks, subgraph=True, interrupt_after=["n0"])
     run = await shop.start(shop.chain(inner))
     assert (run.status, type(run.error)) == ("compensated", TypeError)
+
+
+async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop):
+    began, released = asyncio.Event(), asyncio.Event()
+
+    async def thinks(_):
+        if not began.is_set():
+            began.set()
+            await released.wait()
+
+    late = asyncio.create_task(shop.start(graph := shop.chain(thinks, asks, buys("tea"))))
+    await began.wait()
+    async with shop.client.attach("s") as saga:
+        await saga.abort("stopped")
+    await shop.start(graph, saga_id="next")
+    released.set()
+    assert ((await late).status, (await shop.run(graph, YES, saga_id="next")).status) == ("compensated", "committed")
+
+
+@pytest.mark.usefixtures("slow_writes")
+@pytest.mark.parametrize("ends", ["before", "after"])
+async def test_turn_after_a_double_start_continues_the_committed_state(shop, ends):
+    both, released, replies = asyncio.Barrier(2), asyncio.Event(), iter(["late", "first", "second"])
+
+    async def thinks(_):
+        if (reply := next(replies)) != "second":
+            await both.wait()
+        if reply == "late":
+            await released.wait()
+        return {"notes": [reply]}
+
+    graph = shop.chain(thinks)
+    starts = [asyncio.create_task(shop.start(graph)) for _ in range(2)]
+    await asyncio.wait(starts, return_when=asyncio.FIRST_COMPLETED)
+    if ends == "before":
+        released.set()
+        await asyncio.wait(starts)
+    await shop.start(graph, saga_id="next")
+    released.set()
+    assert [run.values["notes"] for run in await asyncio.gather(*starts)] == [["first"], ["first"]]
+    assert (await graph.aget_state(shop.config)).values["notes"] == ["first", "second"]
