@@ -39,6 +39,7 @@ REPEATED = (
     "number the name if each call must act, or keep the first result in the state"
 )
 UNSTORED = 'a subgraph in {} has durability="exit", so a resume could give its nodes another state; remove that option'
+MUTATED = "{} changed its input in place, and its retry changed the same key again; change a copy, and return it"
 OUT_OF_STEPS = "{} reached the recursion limit, where create_react_agent drops its tool calls; raise recursion_limit"
 UNKNOWN = "the graph has skipped a goto or a Send, because it has no node {}"
 JOINS = "{}. If the subgraph has not changed, replace its joins that may never fire with plain edges and defer=True"

@@ -51,6 +51,7 @@ from amends.langgraph._reasons import (
     DETACHED,
     EARLIER_TRY,
     JOINS,
+    MUTATED,
     NOT_AWAITED,
     OUT_OF_STEPS,
     REPEATED,
@@ -128,6 +129,7 @@ class Tasks(GraphCallbackHandler):
         self._storing = asyncio.Lock()
         self._paths: dict[str, list[Position]] = {}
         self._requesters: dict[str, set[str]] = {}
+        self._mutated: dict[str, set[object]] = {}
         self._unsent = set[str]()
         self._records = Records()
 
@@ -164,6 +166,7 @@ class Tasks(GraphCallbackHandler):
                 number = attempt.parent.subgraph_number(attempt.graph) if attempt.arguments is None else ""
                 attempt.place = f"{attempt.parent.place}|{number} {attempt.place}"
             self._protect_state(attempt, call.get("config") or {})
+            attempt.state, attempt.checksums = inputs, self._thread.checksums(_effective_input(inputs, None))
             self._begin(attempt)
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
@@ -539,8 +542,19 @@ class Tasks(GraphCallbackHandler):
                     attempt.unfinished.setdefault(attempt.task, CUT_OFF.format(node_of(attempt.task)))
             elif attempt.subgraphs:
                 attempt.unfinished.setdefault(attempt.task, UNREAD.format(node_of(attempt.task)))
+            self._check_mutations(attempt)
             self._ended.append(attempt)
             self._store_from_thread()
+
+    def _check_mutations(self, attempt: Attempt) -> None:
+        """Refuse a retry that has changed a key on top of a failed attempt's change, which may then count twice."""
+        if attempt.error is None and attempt.task not in self._mutated:
+            return
+        now = self._thread.checksums(_effective_input(attempt.state, None))
+        keys = {key for key, _ in now.items() ^ attempt.checksums.items()}
+        if keys & self._mutated.setdefault(attempt.task, set()):
+            self._refuse(attempt, MUTATED)
+        self._mutated[attempt.task] |= keys
 
     def _end_subgraph(self, attempt: Attempt, nodes: list[Attempt], error: BaseException | None) -> None:
         """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""

@@ -7,6 +7,7 @@ and otherwise ignores. Notes are kept with the checkpoint of the saga's input, w
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from functools import partial
@@ -92,6 +93,15 @@ class Thread:
         elif issubclass(kind, list | tuple):
             item = list(map(digest, item))
         return hashlib.sha256(repr(self._serde.dumps_typed(item)).encode()).hexdigest()[:16]
+
+    def checksums(self, state: object) -> dict[object, int]:
+        """Hash each storable key of a state. This is faster than `digest`, but compares an object only with itself."""
+        found: dict[object, int] = {}
+        values = cast("dict[object, object]", state) if isinstance(state, dict) else {"": state}
+        for key, value in values.copy().items():
+            with suppress(Exception):
+                found[key] = hash(self._serde.dumps_typed(value))
+        return found
 
     def _field_digest(self, model: BaseModel, key: str, value: object) -> str:
         """A model is stored as a dict, and gets back only the classes that its fields declare."""

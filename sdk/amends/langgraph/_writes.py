@@ -106,7 +106,7 @@ def copied(value: Any, shared: tuple[type, ...] = (BaseException,)) -> Any:
     if kind is dict:
         return {key: copied(each, shared) for key, each in value.items()}
     if kind in (list, tuple):
-        return kind(copied(each, shared) for each in value)
+        return cast("object", kind(copied(each, shared) for each in value))
     try:
         return value if issubclass(kind, shared) else deepcopy(value)
     except Exception:  # noqa: BLE001 - the checkpointer decides whether it can store the value

@@ -8,7 +8,7 @@ import pytest
 from langchain_core.messages import HumanMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, RetryPolicy, interrupt
 
 from tests.integration.langgraph_adapter.nodes import asks, buys
 from tests.integration.langgraph_adapter.test_state import Loose, chain
@@ -155,3 +155,22 @@ async def test_turn_after_a_double_start_continues_the_committed_state(shop, end
     released.set()
     assert [run.values["notes"] for run in await asyncio.gather(*starts)] == [["first"], ["first"]]
     assert (await graph.aget_state(shop.config)).values["notes"] == ["first", "second"]
+
+
+@pytest.mark.parametrize("kind", ["node", "task"])
+@pytest.mark.parametrize(("repeats", "status"), [(True, "compensated"), (False, "committed")])
+async def test_retry_must_not_repeat_a_change_in_place(shop, kind, repeats, status):
+    errors, policy = [ConnectionError()], RetryPolicy(initial_interval=0, jitter=False)
+
+    async def prices(state):
+        if repeats or "fee" not in state["notes"]:
+            state["notes"].append("fee")
+        if errors:
+            raise errors.pop()
+
+    async def calls(state):
+        await task(retry_policy=policy)(prices)(state)
+
+    graph = shop.chain(prices, node_options={"retry_policy": policy}) if kind == "node" else shop.chain(calls)
+    run = await shop.start(graph)
+    assert (run.status, "in place" in str(run.error)) == (status, repeats)
