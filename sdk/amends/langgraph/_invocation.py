@@ -30,6 +30,7 @@ from amends.langgraph._internals import (
 from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
 from amends.langgraph._tasks import PASSED_NOTE, Tasks
 from amends.langgraph._thread import (
+    FINAL_NOTE,
     SAGA_KEY,
     GraphRunError,
     Thread,
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
-FINAL_NOTE, RETURNED_NOTE, ADDRESSED_NOTE = "amends_final", "amends_returned", "amends_addressed"
+RETURNED_NOTE, ADDRESSED_NOTE = "amends_returned", "amends_addressed"
 INPUT_KEY, REMEMBERED_NOTE = "amends_input", "amends_remembered"
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
 

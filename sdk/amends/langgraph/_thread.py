@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
 
-SAGA_KEY = "amends_saga_id"
+SAGA_KEY, FINAL_NOTE = "amends_saga_id", "amends_final"
 TAKEN_OVER = "another run has taken over the thread"
 MAX_EXACT_FLOAT = 2**53
 
@@ -126,6 +126,8 @@ class Thread:
         if head is not None and head.checkpoint["id"] != checkpoint_of(parent):
             inputs = [each async for each in self.saver.alist(self.at(), filter={"source": "input"}, limit=1)]
             if any(recorded(each, SAGA_KEY) != self._saga_id for each in inputs) and await self.inputs():
+                raise GraphRunError(TAKEN_OVER)
+            if namespace and await self.notes(FINAL_NOTE):  # the next saga would continue the subgraph from this one
                 raise GraphRunError(TAKEN_OVER)
 
     async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:

@@ -8,7 +8,7 @@ import pytest
 from langchain_core.messages import HumanMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
-from langgraph.types import Command, RetryPolicy, interrupt
+from langgraph.types import Command, Overwrite, RetryPolicy, interrupt
 
 from tests.integration.langgraph_adapter.nodes import asks, buys
 from tests.integration.langgraph_adapter.test_state import Loose, chain
@@ -135,7 +135,8 @@ async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop)
 
 @pytest.mark.usefixtures("slow_writes")
 @pytest.mark.parametrize("ends", ["before", "after"])
-async def test_turn_after_a_double_start_continues_the_committed_state(shop, ends):
+@pytest.mark.parametrize("in_subgraph", [False, True])
+async def test_turn_after_a_double_start_continues_the_committed_state(shop, ends, in_subgraph):
     both, released, replies = asyncio.Barrier(2), asyncio.Event(), iter(["late", "first", "second"])
 
     async def thinks(_):
@@ -145,7 +146,11 @@ async def test_turn_after_a_double_start_continues_the_committed_state(shop, end
             await released.wait()
         return {"notes": [reply]}
 
-    graph = shop.chain(thinks)
+    async def delegates(_):
+        memory = (await shop.chain(thinks, checkpointer=True).ainvoke({}))["notes"]
+        return {"notes": Overwrite(memory)}
+
+    graph = shop.chain(delegates if in_subgraph else thinks)
     starts = [asyncio.create_task(shop.start(graph)) for _ in range(2)]
     await asyncio.wait(starts, return_when=asyncio.FIRST_COMPLETED)
     if ends == "before":
