@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import grpc
 import pytest
@@ -131,12 +132,16 @@ async def test_shutdown_during_lock_wait_leaks_no_lock(stage: Stage) -> None:
     stage.handlers.pause = held
     first = asyncio.create_task(stage.do(step))
     await held.reached.wait()
+    earlier = set(threading.enumerate())
     async with staged(stage.rig) as other:
         copy = asyncio.create_task(other.do(step, timeout_s=1))
         await eventually(lambda: other.handlers.begun == 1, what="the copy has reached its handler")
+    abandoned = [each for each in set(threading.enumerate()) - earlier if each.name.startswith("amends-handler")]
     held.go_on.set()
     assert (await first).code is OK
     with pytest.raises(asyncio.CancelledError):
         await copy  # its channel is closed, too
     assert (await stage.do(Step(saga_id="s-2"))).code is OK
+    # A thread that outlived the rig could not return its connection.
+    await eventually(lambda: not any(each.is_alive() for each in abandoned), what="the copy's thread has ended")
     assert stage.rig.effects() == ["s-1", "s-2"]
