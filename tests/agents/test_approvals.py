@@ -4,13 +4,14 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from google.adk.agents import BaseAgent, SequentialAgent
+from google.adk.agents import BaseAgent, ParallelAgent, SequentialAgent
 from google.adk.errors import StaleSessionError
-from google.adk.workflow import Workflow
+from google.adk.workflow import Workflow, node
 from google.genai import types
 
 from amends import DriverReplacedError
 from amends.adk import SagaSequence, saga_stage
+from tests.agents.apps import Custom
 from tests.agents.chat import Job, agent, effects, never, rehearsed, work
 from tests.agents.processes import Process, answer, questions_in, stored_session
 from tests.agents.test_stages import COMMITTED, stage
@@ -179,3 +180,34 @@ async def test_guard_before_the_sequence_aborts_only_that_order(chat, guard):
     order = chat.sequence(agent("clerk", "a"), before_agent_callback=block)
     assert await chat.start(SequentialAgent(name="app", sub_agents=[screen, order])) == ("compensated", "blocked")
     assert (await chat.send("again"), effects) == (("committed", ""), ["a"])
+
+
+@pytest.mark.parametrize("guard", ["node", "custom", "branch"])
+@rehearsed
+async def test_guard_counts_without_an_event_on_the_branch(chat, guard):
+    order = chat.sequence(agent("clerk", "a"))
+
+    @node(rerun_on_resume=True)
+    async def screen(ctx):
+        ctx.state["saga_abort"] = "blocked"
+        await ctx.run_node(order)
+        await ctx.run_node(order)
+
+    class Screen(Custom):
+        async def _run_async_impl(self, ctx):
+            ctx.session.state["saga_abort"] = "blocked"
+            for _ in range(2):
+                async for event in order.run_async(ctx):
+                    yield event
+
+    if guard == "branch":
+        checks = ParallelAgent(name="checks", sub_agents=[agent("screen", ("cancel_order", {"reason": "blocked"}))])
+        root = SequentialAgent(name="app", sub_agents=[checks, ParallelAgent(name="orders", sub_agents=[order])])
+    else:
+        root = (
+            Workflow(name="app", edges=[("START", screen)])
+            if guard == "node"
+            else Screen(name="app", sub_agents=[order])
+        )
+    await chat.start(root)
+    assert (chat.values("saga_reason")[1], effects) == ("blocked", [] if guard == "branch" else ["a"])

@@ -2,7 +2,9 @@
 
 import pytest
 from google.adk.agents import SequentialAgent
+from google.adk.workflow import Workflow
 
+from amends import AmendsError
 from amends.adk import saga_stage
 from tests.agents.chat import Job, agent, effects, rehearsed, work
 from tests.agents.test_routing import asking
@@ -34,6 +36,7 @@ async def deploy(chat, old, new, **answer):
     [
         ("a ?", "pay=a ?"),
         ("a ?", "b a ?"),
+        ("pay=a ? ship=b", "? ship=b"),
         ("a ? b", "? b"),
         ("a ? b", "b ? a"),
         ("a ? ship=b", "a ship=b"),
@@ -55,7 +58,6 @@ async def test_change_to_agents_that_have_begun_rolls_back(chat, old, new):
         ("a ?", "a ? ship=b", "a?b"),
         ("a ? b", "a ? c", "a?c"),
         ("pay=a ? ship=b", "? send=b pay=a", "a?b"),
-        ("pay=a ? ship=b", "? ship=b", "a?b"),
         ("pay=a ?", "fee=b pay=a ?", "ab?"),
         ("a+?", "a+?+ship=b", "a?b"),
     ],
@@ -82,3 +84,27 @@ async def test_renamed_stage_after_the_outcome_does_not_send_again(chat):
     chat.root = order("receipt")
     assert (await chat.answer(0), effects) == (COMMITTED, ["a", "post mail"])
     assert "mail or an agent below it was renamed" in chat.state["saga_after_error"]
+
+
+@rehearsed
+async def test_finished_model_agent_can_be_removed(chat):
+    await chat.start(chat.sequence(agent("first", "a"), asking("b")), True)
+    chat.root = chat.sequence(asking("b"))
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b"])
+
+
+@pytest.mark.parametrize(("old", "new"), [("a", "b"), ("a", "w/a"), ("w/a", "v/a"), ("w/a", "w/b"), ("w/a", "w/v/a")])
+@rehearsed
+async def test_answer_starts_no_saga_in_a_renamed_or_moved_sequence(chat, old, new):
+    def app(path):
+        name, _, rest = path.partition("/")
+        if rest:
+            return Workflow(name=name, edges=[("START", app(rest))])
+        return chat.sequence(stage("a"), asking("b"), name=name)
+
+    await chat.start(app(old), True)
+    chat.root = app(new)
+    with pytest.raises(AmendsError, match="renamed or moved"):
+        await chat.answer(0, confirmed=False)
+    await chat.rehearsal.settled(chat.state["saga_id"])
+    assert effects == ["a", "undo a"]

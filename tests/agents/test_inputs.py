@@ -373,12 +373,13 @@ async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
 
 
 @pytest.mark.parametrize("is_tool", [False, True])
+@pytest.mark.parametrize("view", [lambda state: state, dict])
 @rehearsed
-async def test_option_from_an_earlier_turn_reaches_one_order_and_never_becomes_a_default(chat, is_tool):
+async def test_option_from_an_earlier_turn_reaches_one_order_and_never_becomes_a_default(chat, is_tool, view):
     def choose(speed: str, tool_context):
         tool_context.state["speed"] = speed or None
 
-    order = chat.sequence(saga_stage(work, request=lambda state: Job(state.get("speed") or "standard")))
+    order = chat.sequence(saga_stage(work, request=lambda state: Job(view(state).get("speed") or "standard")))
     root = agent("root", ("choose", {"speed": "express"}), tool=choose, sub_agents=[] if is_tool else [order])
     root.tools += [AgentTool(order)] * is_tool
     buy = ("Pipeline", {"request": "go"}) if is_tool else ("transfer_to_agent", {"agent_name": "Pipeline"})

@@ -1,16 +1,19 @@
 """A sequence inside an `AgentTool` loses its session with each run of the call, but has its effects once."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from google.adk.agents import LoopAgent, SequentialAgent
+from google.adk.events import Event
 from google.adk.models.llm_response import LlmResponse
 from google.adk.tools import AgentTool
 from google.adk.workflow import RetryConfig, Workflow, node
 
 from amends import AmendsError, SagaCompensated
 from amends.adk import saga_stage
-from tests.agents.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.agents.chat import Job, agent, effects, hooks, never, rehearsed, work
+from tests.agents.processes import stored_session
 from tests.agents.test_plans import PARCEL, Parcel, deliver
 from tests.agents.test_stages import COMMITTED, Letter, Plan, letter, planner, post, stage
 
@@ -204,3 +207,45 @@ async def test_output_schema_of_the_last_agent_does_not_hide_the_outcome(chat, n
         "rejected": ("compensated", {"result": "Saga compensated: no thanks"}),
     }
     assert (status, chat.responses()[-1]) == expected[name]
+
+
+@pytest.mark.parametrize("cause", ["retry", "crash", "lost result"])
+@pytest.mark.parametrize("again", ["go", "go on"])
+@rehearsed
+async def test_node_that_has_forgotten_its_call_does_not_order_again(chat, cause, again):
+    def fail(callback_context, llm_request):
+        if effects and not failures:
+            failures.append(cause)
+            raise ConnectionError
+
+    failures = [] if cause == "retry" else [cause]
+    tool = AgentTool(chat.sequence(stage("a"), pivot=lambda state: work(Job("pivot"))))
+    options = {"before_model_callback": fail, "retry_config": RetryConfig(exceptions=[ConnectionError])}
+    buyer = agent("buyer", ORDER, repeat := ("Pipeline", {"request": again}), tool=tool, mode="single_turn", **options)
+    root = Workflow(name="flow", edges=[("START", buyer)])
+    if cause == "lost result":  # ADK replays a sub-agent's call, and still hides the result from its model.
+        root = agent("root", ("buyer", {"request": "go"}), sub_agents=[buyer])
+    with suppress(AmendsError):  # A workflow raises the refusal, and a sub-agent's parent gets it as a result.
+        await chat.start(root, True, kill=never if cause == "retry" else Event.get_function_responses)
+        buyer.model.calls = [repeat]
+        if cause == "lost result":
+            assert stored_session(chat.process.sessions.sessions).events.pop().get_function_responses()
+        assert await chat.resume() == COMMITTED
+    is_refused = any("may mean another order" in (each.error_message or "") for each in chat.events)
+    assert (effects, is_refused) == (["a", "pivot"], again != "go")
+
+
+@rehearsed
+async def test_node_can_order_again_after_a_pause(chat):
+    buyer = agent("buyer", ORDER, ORDER, ("sign", {}), ORDER, tool=AgentTool(chat.sequence(stage("a"))))
+    await chat.start(Workflow(name="flow", edges=[("START", buyer)]), True)
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "a", "sign", "a"])
+
+
+@rehearsed
+async def test_second_call_does_not_read_what_a_tool_wrote_for_the_first(chat):
+    def pick(tool_context):
+        tool_context.state["item"] = {"name": "tea"}
+
+    order = chat.sequence(agent("picker", ("pick", {}), tool=pick), saga_stage(work, input_key="item"))
+    assert ((await chat.start(calling(order, times=2)))[0], effects) == ("compensated", ["tea"])

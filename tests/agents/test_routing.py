@@ -2,6 +2,8 @@
 
 import pytest
 from google.adk.agents import LlmAgent, ParallelAgent, SequentialAgent
+from google.adk.events import RequestInput
+from google.adk.workflow import Workflow
 
 from amends.adk import saga_stage
 from tests.agents.apps import Custom
@@ -131,3 +133,25 @@ async def test_router_does_not_inherit_a_branch_inside_the_sequence(chat):
     assert {each.branch for each in chat.events if each.author == "router"} == {None}
     assert await chat.answer(3) == COMMITTED
     assert (await chat.answer(0, 1), sorted(effects)) == (COMMITTED, ["a", "a", "b", "c"])
+
+
+@pytest.mark.parametrize("between", [None, SequentialAgent])
+@pytest.mark.parametrize(
+    ("answers", "expected"), [([], "a"), ([], "rejected"), ([True, True], "a b c"), ([True, False], "a b -b -a")]
+)
+@rehearsed
+async def test_replayed_transfer_of_a_workflow_node_continues_its_saga(chat, between, answers, expected):
+    def survey():
+        effects.append("survey")
+        yield RequestInput(message="Happy?")
+
+    questions = [asking("b"), agent("clerk", ("confirm", {"name": "c"}))] if answers else []
+    order = chat.sequence(stage(expected.split()[0]), *questions)
+    order.coordinator = chat.rehearsal.client  # A workflow copies the agents below an LlmAgent.
+    if between:
+        order = between(name="all", sub_agents=[order], rerun_on_resume=True)
+    await chat.start(Workflow(name="flow", edges=[("START", router(order), survey)]), True)
+    for number, confirmed in enumerate([*answers, True]):
+        await chat.answer(number, confirmed=confirmed)
+    done = [each.replace("-", "undo ") for each in expected.split() if each != "rejected"]
+    assert (effects, len(set(chat.values("saga_id")))) == ([*done, "survey"], 1)

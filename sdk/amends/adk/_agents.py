@@ -13,10 +13,11 @@ from google.genai import types
 from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._calls import unfinished_call
 from amends.adk._given import Given, note_assigned
-from amends.adk._history import IN_SAGA, RESTORED, descendants, is_parallel
+from amends.adk._history import IN_SAGA, RESTORED, ancestors, descendants, is_parallel
 from amends.adk._own_steps import judge_skipped, record_steps
 from amends.adk._past_events import Skipped, wrap_run_async
 from amends.adk._replays import check_overwritten, end_replay
+from amends.adk._restarts import is_custom
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._routing import misrouted_answer
 from amends.adk._run import CURRENT
@@ -258,11 +259,15 @@ def note_assignment(values: Mapping[str, object]) -> None:
 
 def earlier_abort(ctx: InvocationContext, given: Given) -> object:
     """Return the `saga_abort` that this invocation has set for a saga that begins now, as a guard before it does."""
-    own = (each for each in (*given.outer, *ctx.session.events) if each.invocation_id == ctx.invocation_id)
-    changes = [each for each in own if _ABORT in each.actions.state_delta and not is_parallel(each.branch, ctx.branch)]
-    if not changes or IN_SAGA in (changes[-1].custom_metadata or {}):
-        return None
-    return changes[-1].actions.state_delta[_ABORT] or None
+    has_code_above = any(map(is_custom, ancestors(cast("BaseAgent", ctx.agent))))
+    if given.is_assigned(_ABORT) or (has_code_above and not given.is_stored(_ABORT)):
+        return given.value(_ABORT) or None
+    for event in reversed([*given.outer, *ctx.session.events]):
+        if event.invocation_id == ctx.invocation_id and _ABORT in (changes := event.actions.state_delta):
+            is_in_saga = IN_SAGA in (event.custom_metadata or {}) or ("saga_id" in changes and not changes[_ABORT])
+            if not (is_in_saga and is_parallel(event.branch, ctx.branch)):
+                return None if is_in_saga else changes[_ABORT] or None
+    return None
 
 
 def _abort_request(run: Run) -> object:

@@ -207,6 +207,10 @@ class Given:
     def value(self, key: str) -> object:
         return self._values.get(key)
 
+    def is_assigned(self, key: str) -> bool:
+        """Return whether a node or a tool has set a key for this run."""
+        return key in self._pending
+
     def is_stored(self, key: str) -> bool:
         """Return whether this run was given the value of a key's last event."""
         return key not in self._unstored

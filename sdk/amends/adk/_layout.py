@@ -93,6 +93,6 @@ def _has_moved(top: str, old: list[_Entry], new: list[_Entry], *, is_finished: b
     before, now = (
         [(one.path, one.method) for one in each if one.top == top and one.name in names] for each in (old, new)
     )
-    # Finished agents can go, unless a new agent may be one of them.
+    # Finished agents can go, unless a new agent may be one of them. A stage's step may have moved past the commit.
     is_removed = is_finished and set(now) <= set(before) and all(each.path in paths for each in new)
-    return before != now and not is_removed
+    return before != now and (not is_removed or any(method for _, method in set(before) - set(now)))

@@ -6,8 +6,9 @@ shows what an earlier run has done.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.events import EventActions
@@ -16,12 +17,12 @@ from google.genai import types
 from amends._client.handle import rollback_error
 from amends.adk._agents import new_event
 from amends.adk._given import calling_tools
-from amends.adk._history import descendants, text_of
+from amends.adk._history import USER, ToolCall, descendants, text_of, tool_calls
 from amends.adk._results import STATUSES, Outcome, outcome_state
 from amends.adk._run import call_event
 from amends.adk._stage import recorded_outputs
 from amends.adk._steps import Steps, digest, read_saga, slug
-from amends.errors import AmendsError
+from amends.errors import AmendsError, SagaNotFoundError
 from amends.results import Committed, Compensated
 from amends.v1.saga_pb2 import Saga
 
@@ -46,43 +47,80 @@ class OuterCall:
     sequence: BaseAgent
     ctx: InvocationContext
     caller: Context
-    identity: str
+    call: ToolCall | None
     is_direct: bool
-    """Whether the model has called the sequence itself. Only then does each run of the call mean the same order."""
+    """Whether the model has called the sequence itself. Only then do equal arguments mean the same order."""
+    is_hidden: bool = False
+    """Whether the call came before the model's input. ADK may replay it, but the model does not see that result."""
 
     @classmethod
     def around(cls, sequence: BaseAgent, ctx: InvocationContext) -> OuterCall | None:
         if not (tools := calling_tools(ctx)):
             return None
-        caller, session, call = tools[0], tools[0].session, tools[0].function_call_id
-        event = call_event(caller) if call else None
-        if event is None and isinstance(caller.node, BaseAgent | None):  # Nothing tells a callback's runs apart.
-            return None
-        names = [each.name for each in event.get_function_calls() if each.id == call] if event else []
-        where = [event.id, call or ""] if event else [caller.node_path]
-        identity = digest(session.app_name, session.user_id, session.id, caller.invocation_id, sequence.name, *where)
-        return cls(sequence, ctx, caller, identity, len(tools) == 1 and names == [sequence.name])
+        caller = tools[0]
+        if (event := call_event(caller) if caller.function_call_id else None) is None:
+            is_callback = isinstance(caller.node, BaseAgent | None)  # Nothing tells its runs apart.
+            return None if is_callback else cls(sequence, ctx, caller, None, is_direct=False)
+        calls = [each for each in event.get_function_calls() if each.id == caller.function_call_id]
+        is_direct = len(tools) == 1 and [each.name for each in calls] == [sequence.name]
+        return cls(sequence, ctx, caller, ToolCall(event, calls[0]), is_direct)
 
-    async def find_saga(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[Steps, Outcome | None]:
-        """Return an empty saga for this run, or an earlier run's saga with an outcome that must stand.
+    async def find_saga(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
+        """Return an unused saga id, or the id and the report of an earlier run's saga whose outcome must stand."""
+        for earlier in self._forgotten():
+            if not earlier._entries() and (found := await earlier._search(client, open_saga))[1]:  # noqa: SLF001 - same class
+                return found
+        return await self._search(client, open_saga)
 
-        A rollback stands if agents may have told the user about it. A saga that is still open rolls back first, because
-        its models have forgotten their steps.
+    def _forgotten(self) -> list[OuterCall]:
+        """Return the tool's earlier calls whose result the model does not see, those with equal arguments first."""
+        if (own := self.call) is None:
+            return []
+        events, restart = self.caller.session.events, self._last_input()
+        hidden = {each.id for each in takewhile(lambda each: each.id != restart, events) if restart}
+        found = (
+            replace(
+                self,
+                call=each,
+                is_direct=self.is_direct and each.call.args == own.call.args,
+                is_hidden=each.event.id in hidden,
+            )
+            for each in tool_calls(events)
+            if _origin(each) == _origin(own) and each.event.id != own.event.id
+            if each.event.id in hidden or not (each.responded or each.is_question)
+        )
+        return sorted(found, key=lambda each: not each.is_direct)
+
+    def _last_input(self) -> str:
+        """Return the id of the unstored event with which ADK starts a single-turn agent. It hides earlier events."""
+        inputs = (
+            each for each in reversed(self.caller.session.events) if each.author == USER and not each.invocation_id
+        )
+        return next((each.id for each in inputs if each.node_info.path == self.caller.node_path), "")
+
+    async def _search(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
+        """Go through this call's sagas. An open one rolls back, because its models have forgotten their steps.
+
+        A rollback stands if agents may have told the user about it.
         """
+        entries, name = self._entries(), slug(self.sequence.name)
         while True:
-            async with open_saga(self._next_saga_id()) as saga:
+            entries["count"] = entries.get("count", 0) + 1
+            saga_id = f"{name}-{digest(self._identity(), entries['count'])}"
+            try:
+                await client.get(saga_id)
+            except SagaNotFoundError:
+                return saga_id, None
+            async with open_saga(saga_id) as saga:
                 found = await read_saga(saga)
-                is_open = found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed
-                if is_open and found.intents:
+                if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
                     await saga.abort(_REPLAYED)
                 saga.detach()
-                if is_open and not found.intents:
-                    return Steps(saga, found), None
-            outcome = await client.handle(slug(self.sequence.name), saga.saga_id).wait()
+            outcome = await client.handle(name, saga_id).wait()
             if not isinstance(outcome, Compensated) or (self._after(outcome) and not _was_interrupted(outcome)):
-                return Steps(saga, found), outcome
+                return saga_id, self._repeat_outcome(Steps(saga, found), outcome)
 
-    def repeat_outcome(self, steps: Steps, outcome: Outcome) -> Event:
+    def _repeat_outcome(self, steps: Steps, outcome: Outcome) -> Event:
         """Report the saga of an earlier run. Only the stages' outputs have survived its session."""
         status, reason = STATUSES[type(outcome)], ""
         if not self.is_direct:
@@ -105,12 +143,20 @@ class OuterCall:
     def _after(self, outcome: Outcome) -> list[BaseAgent]:
         return getattr(self.sequence, _PHASES.get(type(outcome), ""), [])
 
-    def _next_saga_id(self) -> str:
-        """Return the first id that this run of the call has not used."""
-        states = self.caller.get_invocation_context().agent_states
-        entries = states.setdefault(f"amends:{self.identity}:{self.caller.attempt_count}", {})
-        entries["count"] = entries.get("count", 0) + 1
-        return f"{slug(self.sequence.name)}-{digest(self.identity, entries['count'])}"
+    def _identity(self) -> str:
+        caller, session = self.caller, self.caller.session
+        where = [self.call.event.id, self.call.call.id or ""] if self.call else [caller.node_path]
+        return digest(session.app_name, session.user_id, session.id, caller.invocation_id, self.sequence.name, *where)
+
+    def _entries(self) -> dict[str, Any]:
+        """Return where this run of the caller counts the call's sagas."""
+        attempt = self._last_input() if self.call else self.caller.attempt_count
+        key = f"amends:{self._identity()}:{attempt}:{self.is_hidden}"
+        return self.caller.get_invocation_context().agent_states.setdefault(key, {})
+
+
+def _origin(call: ToolCall) -> tuple[str | None, ...]:
+    return call.event.invocation_id, call.event.node_info.path, call.event.branch, call.event.author, call.call.name
 
 
 def _was_interrupted(outcome: Compensated) -> bool:

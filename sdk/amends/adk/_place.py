@@ -9,6 +9,7 @@ from itertools import dropwhile, takewhile
 from typing import TYPE_CHECKING, Any, cast
 
 from google.adk.agents.base_agent import BaseAgent
+from google.adk.agents.llm_agent import LlmAgent
 from google.adk.workflow import Workflow
 
 from amends._client.effect import CLEANUP_TIMEOUT_S
@@ -24,6 +25,7 @@ from amends.adk._history import (
     active_events,
     ancestors,
     descendants,
+    is_parallel,
     is_within,
     records,
     text_of,
@@ -110,8 +112,22 @@ class Place:
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
         self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
         self._active = active_events(ctx.session.events)
+        inline = self._inline_path()
+        self._path, self._is_replayed = inline or self._path, bool(inline)
         self.records = [each for each in records(self._active, sequence.name) if self._is_here(each.start)]
         self.known = {each.id for each in ctx.session.events}
+
+    def _inline_path(self) -> str:
+        """Return the path of a node that has run the sequence inside itself, or "".
+
+        A single-turn agent does that with its transfer's target. A resume runs that target again, as a node below it.
+        """
+        names, path = {each.name for each in (self._sequence, *ancestors(self._sequence))}, self._path
+        begun = {each.start.node_info.path for each in records(self._invocation(), self._sequence.name)}
+        while path not in begun and path.rpartition("/")[2].partition("@")[0] in names:
+            path = path.rpartition("/")[0]
+        parent = self._sequence.root_agent.find_agent(path.rpartition("/")[2].partition("@")[0])
+        return path if path != self._path and path in begun and isinstance(parent, LlmAgent) else ""
 
     @cached_property
     def given(self) -> Given:
@@ -373,6 +389,25 @@ class Place:
         active = {each.id for each in self._active}
         return [each.saga_id for each in records(events, name) if not each.decision and each.start.id not in active]
 
+    def claim(self, record: Record | None) -> list[str]:
+        """Note that this run has reached a saga. For a new one, return the answered sagas that the run has passed.
+
+        No sequence finds such a saga if a deploy has renamed or moved the one that began it.
+        """
+        reached, events = self._ctx.agent_states.setdefault("amends:reached", {}), self._invocation()
+        reached.update(dict.fromkeys(each.saga_id for each in self.records))
+        last = next((each for each in reversed(events) if each.author == USER and each.content), None)
+        answers = {each.id for each in last.get_function_responses()} if last else set[str]()
+        if record or not answers or self.is_called or self._calling_path():
+            return []
+        return [
+            each.saga_id
+            for author in {event.author for event in events if "saga_id" in event.actions.state_delta}
+            for each in records(events, author)
+            if not (each.ended or each.saga_id in reached or is_parallel(each.start.branch, self._ctx.branch))
+            and any(one.call.id in answers for one in History(self._ctx.session, each.start, "").calls())
+        ]
+
     def abandoned(self) -> list[Record]:
         """Return the sagas that earlier invocations left unfinished here, if ADK cannot resume those invocations."""
         found = [] if self._ctx.is_resumable else records(self._active, self._sequence.name)
@@ -421,7 +456,7 @@ class Place:
 
     def _runs_again(self, last: Record) -> bool:
         """Return whether a workflow retries the node or a loop repeats the agent, and no late answer woke it."""
-        if not last.ended or last.decision is None or self.is_called:
+        if not last.ended or last.decision is None or self.is_called or self._is_replayed:
             return False
         if self.is_node:
             decision = last.decision.id

@@ -94,6 +94,10 @@ _INSIDE_NODE = (
     "SagaSequence %s runs inside another agent that is a workflow node. After a crash, ADK starts the next node while "
     'saga_status is "running", and the saga rolls back later: make the sequence itself the node'
 )
+_MOVED = (
+    "{} did not start: the answer is for saga {}, whose sequence was renamed or moved. "
+    "That saga rolls back unless it has committed"
+)
 
 MAX_TAKEOVERS = 3
 """How often a run takes its saga back from concurrent runs of the same invocation."""
@@ -247,8 +251,10 @@ class SagaSequence(BaseAgent):
         await load_invocation(ctx)
         ctx = on_call_branch(ctx, self.name)
         place = Place(self, ctx, Given(ctx))
-        if (record := place.enter()) and record.ended:  # A resumed parent must not start a second saga.
-            await self._check_meant(place)
+        if passed := place.claim(record := place.enter()):
+            await self._refuse(_MOVED.format(self.name, passed[0]), passed)
+        if record and record.ended:  # A resumed parent must not start a second saga.
+            await self._refuse(place.refusal, [each.saga_id for each in place.records if not each.decision])
             if event := self._pass(ctx, place, record):
                 yield event
             await self._raise_again(place, record)
@@ -261,11 +267,10 @@ class SagaSequence(BaseAgent):
                     await client.abort(saga_id, "the session was rewound")
             saga_id = record.saga_id if record else place.new_saga_id()
             if record is None and (call := OuterCall.around(self, ctx)):
-                steps, outcome = await call.find_saga(client, partial(self._open, ctx, client))
-                if outcome is not None:
-                    yield call.repeat_outcome(steps, outcome)
+                saga_id, report = await call.find_saga(client, partial(self._open, ctx, client))
+                if report is not None:
+                    yield report
                     return
-                saga_id = steps.saga.saga_id
             start = self._start(ctx, place, record, saga_id)
             if record is None:
                 await self._send_unsent(ctx, client, place, start, live=live)
@@ -304,15 +309,15 @@ class SagaSequence(BaseAgent):
     def _connect(self) -> AbstractAsyncContextManager[SagaClient]:
         return SagaClient(self.coordinator) if isinstance(self.coordinator, str) else nullcontext(self.coordinator)
 
-    async def _check_meant(self, place: Place) -> None:
-        """Stop a parent that may mean a new saga or one that has ended. Either status could be false for it."""
-        if not place.refusal:
+    async def _refuse(self, reason: str, open_sagas: list[str]) -> None:
+        """Given a reason, stop a run that may mean a new saga or an earlier one. Either status could be false."""
+        if not reason:
             return
         async with self._connect() as client:
-            for each in (each for each in place.records if not each.decision):
+            for saga_id in open_sagas:
                 with suppress(AmendsError):  # It has ended, or its idle timeout will end it.
-                    await client.abort(each.saga_id, place.refusal)
-        raise AmendsError(place.refusal)
+                    await client.abort(saga_id, reason)
+        raise AmendsError(reason)
 
     async def _raise_again(self, place: Place, record: Record) -> None:
         """Repeat the exception of an ended saga, so that restarted code takes the same path as before."""

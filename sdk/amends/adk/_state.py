@@ -20,7 +20,18 @@ from pydantic import PydanticUserError, TypeAdapter
 from amends.adk._arguments import InvalidInputError, without_fence
 from amends.adk._copies import Hidden, check_request, hidden_in
 from amends.adk._given import calling_tools
-from amends.adk._history import PLANS, STATE_KEYS, STEP, USER, active_events, ancestors, descendants, text_of, writes
+from amends.adk._history import (
+    OWN_STEPS,
+    PLANS,
+    STATE_KEYS,
+    STEP,
+    USER,
+    active_events,
+    ancestors,
+    descendants,
+    text_of,
+    writes,
+)
 from amends.adk._inputs import value_digest
 from amends.adk._masks import (
     declares_secret,
@@ -59,10 +70,6 @@ class StaleInputError(KeyError):
 
     def __str__(self) -> str:
         return str(self.args[0])
-
-
-class _EarlierValueError(InvalidInputError):
-    """A value may be meant for this order or an earlier one. It is no `KeyError`, so `get` sends no default."""
 
 
 def output_keys(agents: Iterable[BaseAgent]) -> set[str]:
@@ -322,10 +329,10 @@ class FreshState(Mapping[str, Any]):
         value = write.actions.state_delta[key]
         if write.author == USER or is_default:
             return value
-        if is_output:
+        if is_output or (self._stage is not None and key == OWN_STEPS):
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
         if self._stage is not None and value and not self._is_unused(write, key, self._events[:start]):
-            raise _EarlierValueError(
+            raise InvalidInputError(  # With a `KeyError`, `get` would send its default.
                 f"no agent wrote the state key {key!r} in this run, and its value may be another order's: "
                 "write it again, set it to None after each order, or keep it in a user: key"
             )
@@ -353,11 +360,7 @@ class FreshState(Mapping[str, Any]):
         return self._run.steps.responses()
 
     def __iter__(self) -> Iterator[str]:
-        keys = list[str]()
-        for key in self._keys():
-            with suppress(_EarlierValueError):
-                keys += [key] if key in self else []
-        return iter(keys)
+        return iter([key for key in self._keys() if key in self])
 
     def _keys(self) -> list[str]:
         return [key for key in self._state if not key.endswith(SOURCE)]
@@ -415,6 +418,10 @@ class FreshState(Mapping[str, Any]):
         """Return whether the stage has already run on this value, although its writer has had another turn since."""
         if self._stage is None or write.author == USER:
             return False
+        if write in self._before and any(
+            each.name == self._run.sequence.name for each in write.get_function_responses()
+        ):
+            return True  # The sequence's `AgentTool` has forwarded what an earlier order wrote.
         events = self._all[next(number for number, each in enumerate(self._all) if each is write) + 1 :]
         runs = [number for number, each in enumerate(events) if is_run_of(self._stage, each)]
         if not runs:
