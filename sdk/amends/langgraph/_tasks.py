@@ -126,7 +126,7 @@ class Tasks(GraphCallbackHandler):
         self._graph_callers: dict[str, Attempt] = {}
         self._notes: dict[tuple[str, tuple[object, ...]], bool] = {}
         self._superstep = -1
-        self._storing = asyncio.Lock()
+        self._storing, self._storing_notes = asyncio.Lock(), asyncio.Lock()
         self._paths: dict[str, list[Position]] = {}
         self._requesters: dict[str, set[str]] = {}
         self._mutated: dict[str, set[object]] = {}
@@ -386,9 +386,10 @@ class Tasks(GraphCallbackHandler):
 
         A crash at any other superstep may have come at a breakpoint.
         """
-        for kind, value in [note for note, stored in self._notes.copy().items() if not stored]:
-            await self._thread.note(kind, str(value), list(value))
-            self._notes[kind, value] = True
+        async with self._storing_notes:  # otherwise each parallel task would store the notes of all the others
+            for kind, value in [note for note, stored in self._notes.copy().items() if not stored]:
+                await self._thread.note(kind, str(value), list(value))
+                self._notes[kind, value] = True
 
     async def _is_finished(self, step: str, attempt: Attempt) -> bool:
         """Whether a task that has succeeded, in any run, claims the step and leads to this attempt."""

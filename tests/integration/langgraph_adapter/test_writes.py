@@ -10,6 +10,7 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, Overwrite, RetryPolicy, interrupt
 
+from amends.langgraph._tasks import PASSED_NOTE
 from tests.integration.langgraph_adapter.nodes import asks, buys
 from tests.integration.langgraph_adapter.test_state import Loose, chain
 from tests.integration.langgraph_adapter.test_threads import YES
@@ -114,6 +115,18 @@ async def test_failed_write_in_a_subgraph_that_pauses_rolls_back(shop):
     inner = shop.chain(lambda _: {"notes": [object()]}, asks, subgraph=True, interrupt_after=["n0"])
     run = await shop.start(shop.chain(inner))
     assert (run.status, type(run.error)) == ("compensated", TypeError)
+
+
+async def test_parallel_subgraphs_store_each_note_once(shop, monkeypatch):
+    notes = []
+
+    async def counts(config, writes, task_id, write=shop.saver.aput_writes):
+        notes.extend(task_id for channel, _ in writes if channel == PASSED_NOTE)
+        await write(config, writes, task_id)
+
+    monkeypatch.setattr(shop.saver, "aput_writes", counts)
+    run = await shop.start(shop.parallel(*[shop.chain(lambda _: None, subgraph=True)] * 5))
+    assert (run.status, set(map(notes.count, notes))) == ("committed", {1})
 
 
 async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop):
