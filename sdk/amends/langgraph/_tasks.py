@@ -445,7 +445,7 @@ class Tasks(GraphCallbackHandler):
     def _protect_state(self, attempt: Attempt, config: Mapping[str, Any]) -> None:
         """Keep a change in place out of the values that a restart loads."""
         address = config.get("configurable", {})
-        if address.get(DURABILITY_KEY) == "exit":
+        if address.get(DURABILITY_KEY) == "exit" and self.writes.has_checkpointer(attempt.graph):
             raise self._refuse(attempt.nesting[0], UNSTORED)
         parents = dict(address.get("checkpoint_map", {}))
         if (own := parents.pop(attempt.graph, "")) not in parents.values():

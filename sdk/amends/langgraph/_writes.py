@@ -73,6 +73,10 @@ class Writes:
         if self._error is not None:
             raise self._error
 
+    def has_checkpointer(self, namespace: str) -> bool:
+        """Whether a running graph has a checkpointer. Such a graph reads from it before any node starts."""
+        return namespace in self._stored
+
     async def wait_for(self, namespace: str, checkpoint_id: str) -> None:
         """Wait until a checkpoint is stored, if its graph has a checkpointer. This polls, to work in any thread."""
         deadline = time.monotonic() + TIMEOUT_S

@@ -99,6 +99,14 @@ async def test_subgraph_that_stores_its_state_on_exit_is_refused(shop):
     assert (run.status, 'durability="exit"' in str(run.error)) == ("compensated", True)
 
 
+@pytest.mark.filterwarnings("ignore:`durability` has no effect")
+async def test_subgraph_without_a_checkpointer_runs_with_exit_durability(shop):
+    async def delegates(_):
+        await shop.chain(buys("tea"), checkpointer=False).ainvoke({}, durability="exit")
+
+    assert ((await shop.start(shop.chain(delegates))).status, shop.log) == ("committed", ["tea"])
+
+
 @pytest.mark.parametrize("kind", ["graph", "entrypoint"])
 async def test_failed_first_write_rolls_back_at_once(shop, monkeypatch, kind):
     async def fails(*_):
