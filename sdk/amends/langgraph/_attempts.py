@@ -42,8 +42,6 @@ class Attempt:
     Attributes:
         place: Names the task, as `task` does, but without the ids that change when a subgraph restarts as a whole.
         checkpoint_id: The checkpoint from which a node runs. A `@task` or an error handler has none of its own.
-        state: The task's input. A `RetryPolicy` passes the same object to each attempt.
-        checksums: Those of `state` at the attempt's start.
         steps: The steps whose results the attempt has got, each with the runnable that called it.
         inputs: The digest of the input of each subgraph that the attempt's own code has invoked.
         changed: The subgraphs that have resumed and ignored a changed input.
@@ -69,8 +67,6 @@ class Attempt:
     arguments: str | None = None
     place: str = ""
     checkpoint_id: str = ""
-    state: object = None
-    checksums: dict[object, int] = field(default_factory=dict[object, int])
     steps: dict[str, UUID | None] = field(default_factory=dict[str, UUID | None])
     inputs: dict[UUID | None, str] = field(default_factory=dict[UUID | None, str])
     changed: set[str] = field(default_factory=set[str])

@@ -6,9 +6,10 @@ the failed run count only if the new run calls them too.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from langchain_core.runnables import RunnableWithFallbacks
+from langchain_core.runnables.retry import RunnableRetry
 from langgraph.errors import GraphInterrupt
 
 if TYPE_CHECKING:
@@ -17,6 +18,14 @@ if TYPE_CHECKING:
 
 RETRY_TAG = "retry:attempt:"
 """`with_retry` tags each run after the first with this prefix."""
+
+
+class RetryInput(NamedTuple):
+    """The input object that all tries of a job share, with its checksums at the start of one try."""
+
+    job: object
+    state: object
+    checksums: dict[object, int]
 
 
 class Runs:
@@ -31,6 +40,7 @@ class Runs:
         self._parents: dict[UUID | None, UUID | None] = {}
         self._children: dict[UUID | None, dict[UUID, Hashable]] = {}
         self._fallbacks, self._replaced = set["UUID | None"](), set["UUID | None"]()
+        self._retries = set["UUID | None"]()
 
     def add(self, run_id: UUID, parent: UUID | None) -> None:
         self._parents[run_id] = parent
@@ -53,6 +63,8 @@ class Runs:
         parent = self._parents.get(run_id)
         if isinstance(runnable, RunnableWithFallbacks) or details.get("name") == RunnableWithFallbacks.__name__:
             self._fallbacks.add(run_id)
+        elif isinstance(runnable, RunnableRetry):
+            self._retries.add(run_id)
         is_retry = parent in self._fallbacks or any(tag.startswith(RETRY_TAG) for tag in details.get("tags") or ())
         siblings = self._children.setdefault(parent, {})
         for error in map(self.failed.get, siblings.copy()):
@@ -63,6 +75,10 @@ class Runs:
         failed = ((each, its) for each, its in siblings.copy().items() if each in self.failed)
         self._replaced.update([each for each, its in failed if replaces_all or its == job])
         siblings[run_id] = job
+
+    def retries(self, run_id: UUID | None) -> bool:
+        """Whether a run is a `with_retry` or a `with_fallbacks`, whose children are its tries."""
+        return run_id in self._retries or run_id in self._fallbacks
 
     def replace(self, run_id: UUID) -> None:
         self._replaced.add(run_id)

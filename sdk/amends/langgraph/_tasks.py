@@ -67,7 +67,7 @@ from amends.langgraph._reasons import (
     dropped_error,
 )
 from amends.langgraph._records import Record, Records, node_of
-from amends.langgraph._retries import Runs
+from amends.langgraph._retries import RetryInput, Runs
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 from amends.langgraph._writes import Writes, copied
 
@@ -129,7 +129,8 @@ class Tasks(GraphCallbackHandler):
         self._storing, self._storing_notes = asyncio.Lock(), asyncio.Lock()
         self._paths: dict[str, list[Position]] = {}
         self._requesters: dict[str, set[str]] = {}
-        self._mutated: dict[str, set[object]] = {}
+        self._retry_inputs: dict[UUID, RetryInput] = {}
+        self._mutated: dict[object, set[object]] = {}
         self._unsent = set[str]()
         self._records = Records()
 
@@ -166,7 +167,7 @@ class Tasks(GraphCallbackHandler):
                 number = attempt.parent.subgraph_number(attempt.graph) if attempt.arguments is None else ""
                 attempt.place = f"{attempt.parent.place}|{number} {attempt.place}"
             self._protect_state(attempt, call.get("config") or {})
-            attempt.state, attempt.checksums = inputs, self._thread.checksums(_effective_input(inputs, None))
+            self._retry_inputs[run_id] = RetryInput(task, inputs, self._checksums(inputs))
             self._begin(attempt)
         elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
@@ -180,6 +181,7 @@ class Tasks(GraphCallbackHandler):
         if attempt is not None and attempt.run_id != run_id:
             runnable = call.get("self")
             self._tree.start(run_id, (id(runnable), details.get("name"), digest), details, _run_id(), runnable)
+            self._keep_retry_input(run_id, parent, cast("object", inputs))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = self._parent(details)
@@ -529,6 +531,7 @@ class Tasks(GraphCallbackHandler):
                 attempt.subgraphs.discard(run_id)
             if not isinstance(error, GraphInterrupt):
                 self._end_subgraph(attempt, attempt.nodes(run_id), error)
+                self._check_mutations(attempt, run_id, error)
             return
         # LangGraph restarts a node that was paused or cancelled. It restarts a `@task` only with its caller.
         restarts = isinstance(error, GraphInterrupt | GraphDrained) or not isinstance(error, Exception | None)
@@ -543,19 +546,26 @@ class Tasks(GraphCallbackHandler):
                     attempt.unfinished.setdefault(attempt.task, CUT_OFF.format(node_of(attempt.task)))
             elif attempt.subgraphs:
                 attempt.unfinished.setdefault(attempt.task, UNREAD.format(node_of(attempt.task)))
-            self._check_mutations(attempt)
+            self._check_mutations(attempt, run_id, error)
             self._ended.append(attempt)
             self._store_from_thread()
 
-    def _check_mutations(self, attempt: Attempt) -> None:
-        """Refuse a retry that has changed a key on top of a failed attempt's change, which may then count twice."""
-        if attempt.error is None and attempt.task not in self._mutated:
+    def _checksums(self, state: object) -> dict[object, int]:
+        return self._thread.checksums(_effective_input(state, None))
+
+    def _keep_retry_input(self, run_id: UUID, parent: UUID | None, state: object) -> None:
+        if self._tree.retries(parent):  # in a batch, one parent's tries can have different inputs
+            self._retry_inputs[run_id] = RetryInput((parent, id(state)), state, self._checksums(state))
+
+    def _check_mutations(self, attempt: Attempt, run_id: UUID, error: BaseException | None) -> None:
+        """Refuse a retry that has changed a key on top of a failed try's change, which may then count twice."""
+        given = self._retry_inputs.pop(run_id, None)
+        if given is None or (error is None and given.job not in self._mutated):
             return
-        now = self._thread.checksums(_effective_input(attempt.state, None))
-        keys = {key for key, _ in now.items() ^ attempt.checksums.items()}
-        if keys & self._mutated.setdefault(attempt.task, set()):
+        keys = {key for key, _ in self._checksums(given.state).items() ^ given.checksums.items()}
+        if keys & self._mutated.setdefault(given.job, set()):
             self._refuse(attempt, MUTATED)
-        self._mutated[attempt.task] |= keys
+        self._mutated[given.job] |= keys
 
     def _end_subgraph(self, attempt: Attempt, nodes: list[Attempt], error: BaseException | None) -> None:
         """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""

@@ -6,6 +6,7 @@ from typing import Annotated, TypedDict
 
 import pytest
 from langchain_core.messages import HumanMessage
+from langchain_core.runnables import RunnableLambda
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, Overwrite, RetryPolicy, interrupt
@@ -183,20 +184,27 @@ async def test_turn_after_a_double_start_continues_the_committed_state(shop, end
     assert (await graph.aget_state(shop.config)).values["notes"] == ["first", "second"]
 
 
-@pytest.mark.parametrize("kind", ["node", "task"])
+@pytest.mark.parametrize("kind", ["node", "task", "with_retry", "subgraph", "with_fallbacks"])
 @pytest.mark.parametrize(("repeats", "status"), [(True, "compensated"), (False, "committed")])
 async def test_retry_must_not_repeat_a_change_in_place(shop, kind, repeats, status):
     errors, policy = [ConnectionError()], RetryPolicy(initial_interval=0, jitter=False)
 
     async def prices(state):
-        if repeats or "fee" not in state["notes"]:
-            state["notes"].append("fee")
+        if repeats or "fee" not in state["value"]:
+            state["value"].append("fee")
         if errors:
             raise errors.pop()
 
     async def calls(state):
         await task(retry_policy=policy)(prices)(state)
 
-    graph = shop.chain(prices, node_options={"retry_policy": policy}) if kind == "node" else shop.chain(calls)
-    run = await shop.start(graph)
+    node = {
+        "node": prices,
+        "task": calls,
+        "with_retry": RunnableLambda(prices).with_retry(wait_exponential_jitter=False),
+        "subgraph": chain(Loose, prices).with_retry(wait_exponential_jitter=False),
+        "with_fallbacks": RunnableLambda(prices).with_fallbacks([RunnableLambda(prices)]),
+    }[kind]
+    builder = StateGraph(Loose).add_node("n0", node, retry_policy=policy if kind == "node" else None)
+    run = await shop.run(builder.add_edge(START, "n0").compile(shop.saver), {"value": []})
     assert (run.status, "in place" in str(run.error)) == (status, repeats)
