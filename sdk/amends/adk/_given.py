@@ -31,8 +31,12 @@ if TYPE_CHECKING:
 
 NODE: ContextVar[Context | None] = ContextVar("amends_adk_node", default=None)
 """The last sequence that this task has started as a node. ADK gives `_run_async_impl` no access to its context."""
-CALLER: ContextVar[Context | None] = ContextVar("amends_adk_caller", default=None)
-"""The node or tool whose `run_node` call this task is in."""
+CALLERS: ContextVar[tuple[Context, ...]] = ContextVar("amends_adk_callers", default=())
+"""The nodes and tools whose `run_node` calls this task is in, innermost first."""
+
+
+def current_caller() -> Context | None:
+    return next(iter(CALLERS.get()), None)
 
 
 @dataclass(slots=True, eq=False)
@@ -105,7 +109,7 @@ def shown_results(ctx: InvocationContext) -> list[dict[str, Any]]:
 
 def note_assigned(values: Mapping[str, object]) -> None:
     """Tell the running sagas that code outside them has assigned these values, perhaps for another saga."""
-    if caller := CALLER.get():
+    if caller := current_caller():
         for each in caller.get_invocation_context().agent_states.get("amends:given", {}).get("entries", ()):
             each.assigned.append(values)
 
@@ -114,7 +118,7 @@ def _givers(ctx: InvocationContext) -> list[Context]:
     """Return the nodes and tools above a sequence, unless a custom agent below them may have assigned other values."""
     if node_of(ctx) or any(map(is_custom, ancestors(cast("BaseAgent", ctx.agent)))):
         return nodes_above(ctx)
-    found, caller = list["Context"](), CALLER.get()
+    found, caller = list["Context"](), current_caller()
     while caller and caller.session is ctx.session:
         found.append(caller)
         caller = caller.parent_ctx

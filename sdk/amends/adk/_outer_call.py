@@ -7,7 +7,6 @@ shows what an earlier run has done.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.base_agent import BaseAgent
@@ -16,8 +15,9 @@ from google.genai import types
 
 from amends._client.handle import rollback_error
 from amends.adk._agents import new_event
-from amends.adk._given import calling_tools
-from amends.adk._history import USER, ToolCall, descendants, text_of, tool_calls
+from amends.adk._forgotten import failed_attempts, hidden_events
+from amends.adk._given import calling_tools, current_caller
+from amends.adk._history import ToolCall, descendants, text_of, tool_calls
 from amends.adk._results import STATUSES, Outcome, outcome_state
 from amends.adk._run import call_event
 from amends.adk._stage import recorded_outputs
@@ -76,27 +76,26 @@ class OuterCall:
         """Return the tool's earlier calls whose result the model does not see, those with equal arguments first."""
         if (own := self.call) is None:
             return []
-        events, restart = self.caller.session.events, self._last_input()
-        hidden = {each.id for each in takewhile(lambda each: each.id != restart, events) if restart}
+        hidden = self._hidden()[1]
         found = (
             replace(
-                self,
-                call=each,
-                is_direct=self.is_direct and each.call.args == own.call.args,
-                is_hidden=each.event.id in hidden,
+                self, call=each, is_direct=self.is_direct and _is_equal(each, own), is_hidden=each.event.id in hidden
             )
-            for each in tool_calls(events)
-            if _origin(each) == _origin(own) and each.event.id != own.event.id
-            if each.event.id in hidden or not (each.responded or each.is_question)
+            for each in tool_calls(self.caller.session.events)
+            if each.call.name == own.call.name and each.event.id != own.event.id
+            if each.event.id in hidden or (_origin(each) == _origin(own) and self._is_dropped(each))
         )
-        return sorted(found, key=lambda each: not each.is_direct)
+        return [] if own.event.id in hidden else sorted(found, key=lambda each: not each.is_direct)
 
-    def _last_input(self) -> str:
-        """Return the id of the unstored event with which ADK starts a single-turn agent. It hides earlier events."""
-        inputs = (
-            each for each in reversed(self.caller.session.events) if each.author == USER and not each.invocation_id
-        )
-        return next((each.id for each in inputs if each.node_info.path == self.caller.node_path), "")
+    def _is_dropped(self, call: ToolCall) -> bool:
+        """Return whether ADK has left an interrupted call out. A tool's concurrent runs of an agent look the same."""
+        return not (call.responded or call.is_question or current_caller())
+
+    def _hidden(self) -> tuple[str, set[str]]:
+        """Return an id of the restarts above the caller, and the ids of the events that they have hidden."""
+        restarts, hidden = hidden_events(ctx := self.caller.get_invocation_context())
+        failed = [each for events in failed_attempts(ctx).values() for each in events]
+        return f"{restarts}:{len(failed)}", {each.id for each in (*hidden, *failed)}
 
     async def _search(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
         """Go through this call's sagas. An open one rolls back, because its models have forgotten their steps.
@@ -150,13 +149,17 @@ class OuterCall:
 
     def _entries(self) -> dict[str, Any]:
         """Return where this run of the caller counts the call's sagas."""
-        attempt = self._last_input() if self.call else self.caller.attempt_count
+        attempt = self._hidden()[0] if self.call else self.caller.attempt_count
         key = f"amends:{self._identity()}:{attempt}:{self.is_hidden}"
         return self.caller.get_invocation_context().agent_states.setdefault(key, {})
 
 
+def _is_equal(call: ToolCall, other: ToolCall) -> bool:
+    return (call.event.node_info.path, call.call.args) == (other.event.node_info.path, other.call.args)
+
+
 def _origin(call: ToolCall) -> tuple[str | None, ...]:
-    return call.event.invocation_id, call.event.node_info.path, call.event.branch, call.event.author, call.call.name
+    return call.event.invocation_id, call.event.node_info.path, call.event.branch, call.event.author
 
 
 def _was_interrupted(outcome: Compensated) -> bool:

@@ -13,6 +13,7 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.adk.workflow import Workflow
 
 from amends._client.effect import CLEANUP_TIMEOUT_S
+from amends.adk._forgotten import failed_attempts
 from amends.adk._given import Given, node_of, nodes_above
 from amends.adk._groups import Groups
 from amends.adk._history import (
@@ -150,14 +151,12 @@ class Place:
 
     def check_retry(self) -> None:
         """Raise `AmendsError` if the retry of a node above asks for a saga that a failed attempt has committed."""
-        for path in (each.node_path for each in nodes_above(self._ctx) if each.attempt_count > 1 and not self.records):
-            events = self._invocation()
-            errors = (number for number, each in enumerate(events) if each.error_code and each.node_info.path == path)
-            for record in records(events[: max(errors, default=0)], self._sequence.name):
+        for path, events in () if self.records else failed_attempts(self._ctx).items():
+            for record in records(events, self._sequence.name):
                 read = (record.decision.custom_metadata or {}).get(READ, ()) if record.decision else ()
                 used = instruction_keys(self._sequence.sub_agents).union(read) - self._own_keys()
                 is_equal = not any(self.given.has_changed(record.start, key) for key in used)
-                if is_equal and record.is_committed and is_within(record.start.node_info.path, path, "/"):
+                if is_equal and record.is_committed:
                     raise AmendsError(
                         f"the retry of node {path} would repeat saga {record.saga_id}, which has committed: "
                         "move the code that fails to a node of its own"

@@ -18,7 +18,7 @@ from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.context import Context
 from google.adk.workflow import Workflow
 
-from amends.adk._given import CALLER, shown_results
+from amends.adk._given import CALLERS, current_caller, shown_results
 from amends.adk._history import is_sequence, is_within
 from amends.adk._run import CURRENT
 from amends.adk._state import output_keys
@@ -37,7 +37,7 @@ RESULT_KEYS = ("saga_id", "saga_status", "saga_reason", "saga_unproven")
 
 _RUNS = WeakKeyDictionary[Context, Counter[str]]()
 _REPORTED: ContextVar[list[tuple[str, dict[str, Any]]]] = ContextVar("amends_adk_reported")
-"""The name and the results of each sequence that has ended below the `run_node` call of `CALLER`."""
+"""The name and the results of each sequence that has ended below the innermost `run_node` call."""
 
 
 def outcome_state(outcome: Outcome, reason: str) -> dict[str, Any]:
@@ -62,7 +62,7 @@ def show_results(ctx: InvocationContext, name: str, results: dict[str, Any]) -> 
     if "saga_status" not in results:
         return
     _show(ctx, {"saga_after_error": None} | results)
-    if (caller := CALLER.get()) and caller.session is ctx.session:  # A node can start a runner of its own.
+    if (caller := current_caller()) and caller.session is ctx.session:  # A node can start a runner of its own.
         _REPORTED.get().append((name, results))
 
 
@@ -142,7 +142,10 @@ def watch_nodes() -> None:
         used = [] if run_id else _used_by_tool(self, node, name)
         if not (run_id or _calling_tool(self)) and self.attempt_count == 1:
             run_id = _count_run(self, name)  # ADK's number. A tool's nodes and those of a retry have others.
-        caller, token = CALLER.set(self), _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]())
+        caller, token = (
+            CALLERS.set((self, *CALLERS.get())),
+            _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]()),
+        )
         try:
             output = await run_node(self, node, *arguments, **options)
         except BaseException as error:
@@ -150,7 +153,7 @@ def watch_nodes() -> None:
                 reported.clear()
             raise
         finally:
-            CALLER.reset(caller)
+            CALLERS.reset(caller)
             _REPORTED.reset(token)
             for sequence, results in reported[-1:]:  # A node around the sequence may have changed its outputs since.
                 kept = {key: each for key, each in results.items() if sequence == name or key.startswith("saga_")}

@@ -30,6 +30,7 @@ from amends.adk._agents import asking, earlier_abort, in_order, is_waiting, new_
 from amends.adk._append import serialize_appends
 from amends.adk._arguments import InvalidInputError, problems_in
 from amends.adk._assignments import watch_assignments
+from amends.adk._forgotten import forgotten_sagas
 from amends.adk._given import Given, running_node
 from amends.adk._history import (
     CLOSED,
@@ -76,6 +77,7 @@ from amends.errors import (
     AmendsError,
     DefinitionError,
     DriverReplacedError,
+    PastPointOfNoReturnError,
     SagaCompensated,
     SagaNotFoundError,
     SagaNotRunningError,
@@ -97,6 +99,10 @@ _INSIDE_NODE = (
 _MOVED = (
     "{} did not start: the answer is for saga {}, whose sequence was renamed or moved. "
     "That saga rolls back unless it has committed"
+)
+_FORGOTTEN = (
+    "{} did not start: a restarted agent above it has forgotten saga {}, which has ended as {}. "
+    'This call may repeat that order: give that agent mode="chat", or make the sequence a node of its own'
 )
 
 MAX_TAKEOVERS = 3
@@ -251,9 +257,9 @@ class SagaSequence(BaseAgent):
         await load_invocation(ctx)
         ctx = on_call_branch(ctx, self.name)
         place = Place(self, ctx, Given(ctx))
-        if passed := place.claim(record := place.enter()):
-            await self._refuse(_MOVED.format(self.name, passed[0]), passed)
-        if record and record.ended:  # A resumed parent must not start a second saga.
+        if (
+            record := await self._find_record(ctx, place)
+        ) and record.ended:  # A resumed parent must not start a second saga.
             await self._refuse(place.refusal, [each.saga_id for each in place.records if not each.decision])
             if event := self._pass(ctx, place, record):
                 yield event
@@ -277,6 +283,22 @@ class SagaSequence(BaseAgent):
             async with aclosing(self._take_over(ctx, client, place, record, start, live=live)) as events:
                 async for event in events:
                     yield event
+
+    async def _find_record(self, ctx: InvocationContext, place: Place) -> Record | None:
+        """Return the saga that this run means, or None. Raise `AmendsError` if a new one may repeat an order."""
+        if passed := place.claim(record := place.enter()):
+            await self._refuse(_MOVED.format(self.name, passed[0]), passed)
+        if record is not None:
+            return record
+        record, forgotten = forgotten_sagas(ctx, self.name, is_called=place.is_called)
+        for saga_id in (each.saga_id for each in forgotten):
+            async with self._connect() as client:
+                with suppress(SagaNotFoundError):  # The crash came before it was opened.
+                    with suppress(PastPointOfNoReturnError, SagaNotRunningError):
+                        await client.abort(saga_id, "an agent above the sequence has forgotten its call")
+                    if not isinstance(outcome := await client.handle(slug(self.name), saga_id).wait(), Compensated):
+                        raise AmendsError(_FORGOTTEN.format(self.name, saga_id, STATUSES[type(outcome)]))
+        return record
 
     async def _take_over(
         self,
@@ -550,6 +572,8 @@ class SagaSequence(BaseAgent):
         last.custom_metadata = {**(last.custom_metadata or {}), READ: sorted(run.read)}
         last.content, last.actions.route = content, status if place.is_node and not raises else None
         yield last
+        if ctx.node_path:  # Otherwise a `ParallelAgent` would skip the sequence when its node runs for the next order.
+            ctx.end_of_agents.pop(self.name, None)
         own = run.whole.events()
         if result := result_for_schema(self, ctx, own, summary):
             yield result
