@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
@@ -45,34 +44,30 @@ from amends.adk._history import (
     USER,
     Link,
     Record,
-    ToolCall,
     descendants,
-    tool_calls,
 )
+from amends.adk._inherited import check_guess, fail_unless_rejected, keep_finished
 from amends.adk._layout import changed_layout, layout_of
 from amends.adk._metadata import keep_metadata
 from amends.adk._outer_call import OuterCall, result_for_schema
 from amends.adk._own_steps import (
-    assume,
     hide_records,
     judge_skipped,
     record_result,
-    recorded_steps,
     step_claimed,
     step_requested,
 )
 from amends.adk._place import Place, on_call_branch, tool_above
 from amends.adk._reruns import ADVICE
-from amends.adk._restarts import is_custom
 from amends.adk._results import RESULT_KEYS, STATUSES, Outcome, outcome_state, results_in, show_results, watch_nodes
 from amends.adk._resume import load_invocation, reload_session
 from amends.adk._routing import hand_over, other_asker
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
 from amends.adk._state import FreshState, output_keys
-from amends.adk._steps import Steps, call_digest, call_of, read_saga, slug
+from amends.adk._steps import Steps, read_saga, slug
 from amends.adk._unsent import append_to_copy, cannot_repeat, earlier_context, has_stage
-from amends.adk._watcher import WATCHER, has_own_session, model_failure, observe_delegated, with_watcher
+from amends.adk._watcher import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.errors import (
     AmendsError,
     DefinitionError,
@@ -88,9 +83,6 @@ from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Saga
 
 log = logging.getLogger("amends.adk")
-
-_RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
-"""How the step of a `saga_tool` ends in earlier releases."""
 
 _INSIDE_NODE = (
     "SagaSequence %s runs inside another agent that is a workflow node. After a crash, ADK starts the next node while "
@@ -464,11 +456,11 @@ class SagaSequence(BaseAgent):
         run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed(), run.agents)
         run.restarts.is_strict = run.is_strict
         hide_records(run)
-        _keep_finished(run)
+        keep_finished(run)
         run.known = place.known
         run.steps.record_with(partial(record_result, run))
         run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
-        if reason := place.refusal or (place.doubt and await _check_guess(run, place.doubt)):
+        if reason := place.refusal or (place.doubt and await check_guess(run, place.doubt)):
             await run.fail(reason)
             return
         async with aclosing(self._run_phase(run, place)) as events:
@@ -494,7 +486,7 @@ class SagaSequence(BaseAgent):
             await run.fail(f"required tools did not succeed: {', '.join(missing)}")
             return
         if unseen := [name for name in run.steps.unclaimed() if name in run.steps.inherited]:
-            await _fail_unless_rejected(run, unseen)
+            await fail_unless_rejected(run, unseen)
         await judge_skipped(run, None)
         if run.failure:
             return
@@ -640,50 +632,6 @@ def _open_tasks(run: Run) -> list[str]:
     events = run.whole.events()
     done = {each.isolation_scope for each in events if each.output is not None} | {None, run.ctx.isolation_scope}
     return sorted({each.isolation_scope or "" for each in events if each.isolation_scope not in done})
-
-
-def _keep_finished(run: Run) -> None:
-    """Claim the steps of earlier runs. Only interrupted work must request its steps again."""
-    calls = tool_calls(run.history.invocation())
-    interrupted = {call_digest(each.event.id, each.call.id) for each in calls if not each.responded}
-    staged = {(each.custom_metadata or {}).get(STEP) for each in run.history.events()}
-    own = recorded_steps(run)
-    # An earlier release listed no steps. Any of them may belong to an interrupted `AgentTool`.
-    if not run.lists_own_steps and not any(
-        _is_agent_tool(run, each) for each in run.history.calls() if not each.responded
-    ):
-        own = {name for name in run.steps.inherited if not call_of(name)}
-        has_custom = any(map(is_custom, descendants(run.agents)))
-        run.restarts.add_unlisted(
-            name for name in run.steps.unclaimed() if name in own and (has_custom or not _RELEASED_TOOL.search(name))
-        )
-    own |= set[str]() if run.is_strict else run.restarts.received
-    for name in run.steps.inherited:
-        call = call_of(name)
-        if name in staged or name in own or (call.startswith("t") and call not in interrupted):
-            run.saga.keep(name)
-
-
-async def _check_guess(run: Run, doubt: str) -> str:
-    """Make the commit unproven. Return a reason if a finished stage shows that the parent means another saga."""
-    assume(run, f"{doubt}: {ADVICE}")
-    for event in (each for each in run.history.events() if STEP in (each.custom_metadata or {})):
-        stage = run.sequence.find_agent(event.author)
-        if isinstance(stage, SagaStage) and await stage.differences(run, run.ctx, event):
-            return f"{doubt}, and {stage.name} now has another request: {ADVICE}"
-    return ""
-
-
-async def _fail_unless_rejected(run: Run, steps: list[str]) -> None:
-    """Roll back for interrupted steps that no run has waited for. One may have been rejected since this run began."""
-    effects = run.steps.unclaimed(await read_saga(run.saga))
-    if steps := [name for name in steps if name in effects]:
-        await run.fail(f"this run never requested or awaited these steps: {', '.join(steps)}")
-
-
-def _is_agent_tool(run: Run, call: ToolCall) -> bool:
-    tools: list[Any] = getattr(run.sequence.find_agent(call.event.author), "tools", [])
-    return any(has_own_session(each) and each.name == call.call.name for each in tools)
 
 
 def _restore_state(run: Run) -> dict[str, Any]:
