@@ -249,3 +249,14 @@ async def test_second_call_does_not_read_what_a_tool_wrote_for_the_first(chat):
 
     order = chat.sequence(agent("picker", ("pick", {}), tool=pick), saga_stage(work, input_key="item"))
     assert ((await chat.start(calling(order, times=2)))[0], effects) == ("compensated", ["tea"])
+
+
+@rehearsed
+async def test_function_that_calls_the_tool_again_does_not_pass_on_the_first_orders_value(chat):
+    def pick(tool_context):
+        tool_context.state["item"] = {"name": "tea"}
+
+    root = from_function(chat.sequence(agent("picker", ("pick", {}), tool=pick), saga_stage(work, input_key="item")))
+    root.model.calls += [("sign", {}), ("buy", {})]
+    await chat.start(root, True)
+    assert ((await chat.answer(0))[0], effects) == ("compensated", ["tea", "sign"])

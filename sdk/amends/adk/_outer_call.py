@@ -17,7 +17,8 @@ from amends._client.handle import rollback_error
 from amends.adk._agents import new_event
 from amends.adk._forgotten import failed_attempts, hidden_events
 from amends.adk._given import calling_tools, current_caller
-from amends.adk._history import ToolCall, descendants, text_of, tool_calls
+from amends.adk._history import WRITTEN, ToolCall, descendants, text_of, tool_calls
+from amends.adk._inputs import value_digest
 from amends.adk._results import STATUSES, Outcome, outcome_state
 from amends.adk._run import call_event
 from amends.adk._stage import recorded_outputs
@@ -165,6 +166,16 @@ def _origin(call: ToolCall) -> tuple[str | None, ...]:
 def _was_interrupted(outcome: Compensated) -> bool:
     """Return whether a saga rolled back only because its run stopped. No agent has then followed the outcome."""
     return outcome.reason == "IDLE_TIMEOUT" or outcome.failure.message in (_REPLAYED, "CancelledError", "GeneratorExit")
+
+
+def written_in_tool(sequence: BaseAgent, ctx: InvocationContext, events: list[Event]) -> dict[str, Any]:
+    """Return the change to `WRITTEN`, which keeps a later call from taking this saga's values for its caller's."""
+    if not calling_tools(ctx):
+        return {}
+    changes = (each.actions.state_delta for each in events if each.author != sequence.name)
+    own = {key: value_digest(value) for each in changes for key, value in each.items()}
+    earlier: dict[str, Any] = ctx.session.state.get(WRITTEN) or {}
+    return {WRITTEN: {**earlier, sequence.name: {**earlier.get(sequence.name, {}), **own}}} if own else {}
 
 
 def result_for_schema(sequence: BaseAgent, ctx: InvocationContext, events: list[Event], rollback: str) -> Event | None:

@@ -49,7 +49,7 @@ from amends.adk._history import (
 from amends.adk._inherited import check_guess, fail_unless_rejected, keep_finished
 from amends.adk._layout import changed_layout, layout_of
 from amends.adk._metadata import keep_metadata
-from amends.adk._outer_call import OuterCall, result_for_schema
+from amends.adk._outer_call import OuterCall, result_for_schema, written_in_tool
 from amends.adk._own_steps import (
     hide_records,
     judge_skipped,
@@ -560,7 +560,7 @@ class SagaSequence(BaseAgent):
                 return
             state |= _after_error(after)
         raises = self.reraise and not isinstance(outcome, Committed)
-        last = self._end(ctx, state)
+        last = self._end(ctx, state | written_in_tool(self, ctx, run.whole.events()))
         last.custom_metadata = {**(last.custom_metadata or {}), READ: sorted(run.read)}
         last.content, last.actions.route = content, status if place.is_node and not raises else None
         yield last

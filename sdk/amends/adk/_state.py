@@ -26,6 +26,7 @@ from amends.adk._history import (
     STATE_KEYS,
     STEP,
     USER,
+    WRITTEN,
     active_events,
     ancestors,
     descendants,
@@ -329,7 +330,7 @@ class FreshState(Mapping[str, Any]):
         value = write.actions.state_delta[key]
         if write.author == USER or is_default:
             return value
-        if is_output or (self._stage is not None and key == OWN_STEPS):
+        if is_output or (self._stage is not None and key in (OWN_STEPS, WRITTEN)):
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
         if self._stage is not None and value and not self._is_unused(write, key, self._events[:start]):
             raise InvalidInputError(  # With a `KeyError`, `get` would send its default.
@@ -398,7 +399,7 @@ class FreshState(Mapping[str, Any]):
             raise StaleInputError(f"the state key {key!r} is not set, and ADK drops a temp: key at each pause")
         if event is None:
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
-        if self._is_used(event):
+        if self._is_used(event, key):
             raise StaleInputError(f"{event.author} did not write the state key {key!r} again")
         return event
 
@@ -414,13 +415,13 @@ class FreshState(Mapping[str, Any]):
                 return found
         return given
 
-    def _is_used(self, write: Event) -> bool:
+    def _is_used(self, write: Event, key: str) -> bool:
         """Return whether the stage has already run on this value, although its writer has had another turn since."""
         if self._stage is None or write.author == USER:
             return False
-        if write in self._before and any(
-            each.name == self._run.sequence.name for each in write.get_function_responses()
-        ):
+        changes = write.actions.state_delta
+        forwarded = changes.get(WRITTEN, {}).get(self._run.sequence.name, {})
+        if key in forwarded and forwarded[key] == value_digest(changes.get(key)):
             return True  # The sequence's `AgentTool` has forwarded what an earlier order wrote.
         events = self._all[next(number for number, each in enumerate(self._all) if each is write) + 1 :]
         runs = [number for number, each in enumerate(events) if is_run_of(self._stage, each)]
