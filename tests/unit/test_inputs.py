@@ -257,6 +257,8 @@ def test_metadata_takes_the_forms_of_a_header(monkeypatch):
     monkeypatch.setattr("amends.cli.commands.saga._start", start := AsyncMock(return_value=0))
     CliRunner().invoke(app, ["saga", "start", "order", "--input={}", "--metadata=X-A: 1", "--metadata= b=c:d"])
     assert start.call_args.args[1].metadata == {"x-a": "1", "b": "c:d"}
+    malformed = CliRunner().invoke(app, ["saga", "start", "order", "--input={}", "--metadata=x"])
+    assert (malformed.exit_code, "Invalid --metadata" in malformed.stderr) == (1, True)
 
 
 def test_names_of_a_static_participant_lose_their_padding(monkeypatch):

@@ -139,15 +139,15 @@ def read_labels(pairs: Iterable[str]) -> dict[str, str]:
     return labels
 
 
-def read_headers(pairs: Iterable[str], option: str = "--header") -> dict[str, str]:
+def read_headers(pairs: Iterable[str], option: str = "--header", exit_code: int = USAGE) -> dict[str, str]:
     """Parse KEY=VALUE, or curl's "Key: value". Errors do not echo a value, which could be a secret."""
     headers: dict[str, str] = {}
     for pair in pairs:
         match = re.fullmatch(r"([^=:]+)(?:=|: *)(.*)", pair.lstrip(), re.DOTALL)
         if match is None:
-            raise CommandError(f"Invalid {option}: expected KEY=VALUE, such as x-tenant=shop.", exit_code=USAGE)
+            raise CommandError(f"Invalid {option}: expected KEY=VALUE, such as x-tenant=shop.", exit_code=exit_code)
         if headers.setdefault(match[1].lower(), match[2]) != match[2]:
-            raise CommandError(f"Invalid {option}: {cut(match[1])} has two different values.", exit_code=USAGE)
+            raise CommandError(f"Invalid {option}: {cut(match[1])} has two different values.", exit_code=exit_code)
     return headers
 
 

@@ -79,7 +79,7 @@ def start(
         definition_version=registered.version,
         input=pack_payload(registered, value),
         labels=labels,
-        metadata=read_headers(metadata or [], "--metadata"),
+        metadata=read_headers(metadata or [], "--metadata", exit_code=1),
     )
     raise typer.Exit(run_until_interrupted(_start(coordinator, request, wait=wait)))
 
