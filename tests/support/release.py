@@ -11,6 +11,7 @@ import pytest
 
 FIRST_RELEASE = "3eac61c"
 SECOND_RELEASE = "bc7ef4f"
+THIRD_RELEASE = "d712eba2"
 CHECKOUT = Path(__file__).resolve().parents[2]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.release import SECOND_RELEASE, extract_release
+from tests.support.release import SECOND_RELEASE, THIRD_RELEASE, extract_release
 
 
 @pytest.fixture(scope="session")
@@ -15,8 +15,19 @@ def second_release(tmp_path_factory):
     return extract_release(tmp_path_factory.mktemp("second_release"), SECOND_RELEASE)
 
 
-@pytest.fixture(params=["release", "second_release"])
+@pytest.fixture(scope="session")
+def third_release(tmp_path_factory):
+    return extract_release(tmp_path_factory.mktemp("third_release"), THIRD_RELEASE)
+
+
+@pytest.fixture(params=["release", "second_release", "third_release"])
 def each_release(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(params=["second_release", "third_release"])
+def later_release(request):
+    """Each release that has function steps, client-driven sagas and the ADK adapter."""
     return request.getfixturevalue(request.param)
 
 

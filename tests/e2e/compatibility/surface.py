@@ -7,6 +7,7 @@ import asyncio
 import inspect
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 
 import typer
 from sqlalchemy.schema import CreateTable
@@ -18,6 +19,8 @@ from amends_coordinator.settings import Settings
 from amends_coordinator.telemetry import names
 
 PACKAGES = ("amends", "amends.participant", "amends.barrier", "amends.outbox", "amends.testing")
+LATER_PACKAGES = ("amends.adk", "amends.django", "amends.http", "amends.langgraph")
+"""The first release has none of these."""
 
 
 def describe(name, value):
@@ -28,6 +31,7 @@ def describe(name, value):
         parameters = inspect.signature(value).parameters.values()
     except ValueError:  # an exception that inherits its constructor
         return
+    yield f"{name} is ours"  # A method that a class inherits from a library has no lines for its arguments.
     for position, parameter in enumerate(parameters):
         if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             yield f"{name} takes {parameter.name}"
@@ -40,7 +44,7 @@ def describe(name, value):
 def sdk():
     exports = {
         f"{package.__name__}.{name}": getattr(package, name)
-        for package in map(import_module, PACKAGES)
+        for package in map(import_module, (*PACKAGES, *filter(find_spec, LATER_PACKAGES)))
         for name in package.__all__
     }
     for name, value in (exports | {"NatsPublisher": NatsPublisher}).items():

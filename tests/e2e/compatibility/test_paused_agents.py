@@ -29,13 +29,13 @@ async def resume(address, database, session):
     return state["saga_status"], "".join(payee for saga_id, payee in paused_agents.paid if saga_id == state["saga_id"])
 
 
-async def test_released_pipeline_resumes_without_repeating_a_step(second_release, tmp_path):
+async def test_released_pipeline_resumes_without_repeating_a_step(later_release, tmp_path):
     database = str(tmp_path / "sessions.db")
     async with embedded_coordinator(tmp_path) as node:
         server = ParticipantServer("payments", coordinator=node.address)
         server.add(paused_agents.service)
         command = (sys.executable, "-c", f"from {paused_agents.__name__} import start; start()", node.address, database)
-        environment = {**os.environ, "PYTHONPATH": python_path(second_release), "PYTHONWARNINGS": "ignore"}
+        environment = {**os.environ, "PYTHONPATH": python_path(later_release), "PYTHONWARNINGS": "ignore"}
         async with server:
             async with spawn_async(*command, cwd=CHECKOUT, env=environment) as process:
                 assert await process.wait() == 0

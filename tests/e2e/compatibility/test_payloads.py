@@ -67,30 +67,30 @@ async def play(role, tree, node):
         assert await run.wait() == 0
 
 
-async def test_running_sagas_finish_and_their_requests_can_be_repeated(second_release, running, tmp_path):
+async def test_running_sagas_finish_and_their_requests_can_be_repeated(later_release, running, tmp_path):
     """S9."""
-    node = await running(coordinator(tmp_path, PYTHONPATH=python_path(second_release)))
-    released = await running(participant(second_release, node, tmp_path))
-    await play("begin", second_release, node)
+    node = await running(coordinator(tmp_path, PYTHONPATH=python_path(later_release)))
+    released = await running(participant(later_release, node, tmp_path))
+    await play("begin", later_release, node)
     await node.stop()
     await released.kill()
     node.set(PYTHONPATH=python_path(CHECKOUT))
     await node.start()
     await running(participant(CHECKOUT, node, tmp_path))
     await play("finish", CHECKOUT, node)
-    await play("run", second_release, node)
+    await play("run", later_release, node)
 
 
-async def test_released_participant_and_client_work_with_a_new_definition(second_release, running, tmp_path):
+async def test_released_participant_and_client_work_with_a_new_definition(later_release, running, tmp_path):
     node = await running(coordinator(tmp_path))
-    await running(participant(second_release, node, tmp_path))
+    await running(participant(later_release, node, tmp_path))
     await play("run", CHECKOUT, node)
-    await play("by_name", second_release, node)
+    await play("by_name", later_release, node)
 
 
-async def test_unrelated_services_may_each_have_a_class_of_the_same_name(second_release, running, tmp_path):
+async def test_unrelated_services_may_each_have_a_class_of_the_same_name(later_release, running, tmp_path):
     node = await running(coordinator(tmp_path))
-    for name, kind, tree in (("one", "int", CHECKOUT), ("two", "str", CHECKOUT), ("three", "float", second_release)):
+    for name, kind, tree in (("one", "int", CHECKOUT), ("two", "str", CHECKOUT), ("three", "float", later_release)):
         script = tmp_path / name / "main.py"
         script.parent.mkdir()
         script.write_text(SERVICE.format(name=name, kind=kind))

@@ -22,7 +22,7 @@ from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.e2e.participants.go_points import SOURCES, built, points_process
 from tests.e2e.participants.points_calls import INITIAL_POINTS, PointsDatabase
-from tests.support.release import FIRST_RELEASE, SECOND_RELEASE, extract_release, python_path
+from tests.support.release import FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, extract_release, python_path
 from tests.support.scenarios.processes import Process, coordinator
 
 pytestmark = [
@@ -164,11 +164,15 @@ async def scene(tmp_path_factory, database):
 @pytest_asyncio.fixture(
     scope="module",
     loop_scope="module",
-    params=[(language, each) for language in ("python", "go") for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE)],
+    params=[
+        (language, each)
+        for language in ("python", "go")
+        for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE)
+    ],
     ids="-".join,
 )
-async def is_released(request, scene, database, tmp_path_factory):
-    """Put one version of the participant behind the proxy."""
+async def is_early_release(request, scene, database, tmp_path_factory):
+    """Put one version of the participant behind the proxy. Yield whether it predates conditional compensations."""
     (language, version), folder = request.param, tmp_path_factory.mktemp("participant")
     release = None if version == CURRENT else extract_release(folder, version)
     if language == "go":
@@ -179,7 +183,7 @@ async def is_released(request, scene, database, tmp_path_factory):
     await process.start()
     try:
         async with grpc.aio.insecure_channel(process.address) as scene.proxy.channel:
-            yield release is not None
+            yield version in (FIRST_RELEASE, SECOND_RELEASE)
     finally:
         await process.kill()
 
@@ -193,22 +197,22 @@ async def is_released(request, scene, database, tmp_path_factory):
     ],
     ids=["declined", "accepted", "never arrived"],
 )
-async def test_replay_settles_an_unanswered_action(scene, is_released, count, first, left):
+async def test_replay_settles_an_unanswered_action(scene, is_early_release, count, first, left):
     end, points = await scene.play(definition(), count, first)
     assert (type(end), end.unproven, points) == (Compensated, False, left)
 
 
 @pytest.mark.parametrize(("count", "left"), [(INITIAL_POINTS, 0), (5, INITIAL_POINTS)], ids=["declined", "accepted"])
-async def test_conditional_compensation_is_tested_or_refused(scene, is_released, count, left):
+async def test_conditional_compensation_is_tested_or_refused(scene, is_early_release, count, left):
     end, points = await scene.play(definition(at_most_once=True), count, "lose the reply")
-    if is_released:
+    if is_early_release:
         assert (type(end), points) == (CompensationFailed, INITIAL_POINTS - count)
         assert "upgrade the participant" in end.dead_letters[0].last_error
     else:
         assert (type(end), points) == (Compensated, left)
 
 
-async def test_barrier_added_later_runs_the_compensation(scene, is_released):
+async def test_barrier_added_later_runs_the_compensation(scene, is_early_release):
     """This compensation needs the stored response, so it rejects the call."""
     saga = definition(barrier=False)
     saga.steps[0].compensation.retry.maximum_refusal_count = 1
@@ -232,14 +236,14 @@ def undeclared(**options):
     ],
     ids=["restart", "behind a load balancer", "before the lookup"],
 )
-async def test_undeclared_barrier_added_later_runs_the_compensation(scene, is_released, first, deployment):
+async def test_undeclared_barrier_added_later_runs_the_compensation(scene, is_early_release, first, deployment):
     """The handler runs, and rejects the call because no row holds the action's response."""
     end, _ = await scene.play(undeclared(lookup=True), 5, first, barrier=False, **{deployment: True})
     assert isinstance(end, CompensationFailed)
     assert "not made here" in end.dead_letters[0].last_error
 
 
-async def test_annotated_action_keeps_its_row_in_a_weaker_step(scene, is_released):
+async def test_annotated_action_keeps_its_row_in_a_weaker_step(scene, is_early_release):
     saga = definition(lookup=True)
     saga.steps[0].lookup.method = f"{SERVICE}/FindSpend"
     saga.steps[0].lookup.guarantee = annotations_pb2.GUARANTEE_KEY
@@ -248,33 +252,33 @@ async def test_annotated_action_keeps_its_row_in_a_weaker_step(scene, is_release
     assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
 
 
-async def test_healthy_undeclared_barrier_supplies_the_stored_response(scene, is_released):
+async def test_healthy_undeclared_barrier_supplies_the_stored_response(scene, is_early_release):
     end, points = await scene.play(undeclared(), 5, "roll back", barrier=False)
     assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
 
 
-async def test_undo_by_key_after_a_restart_is_proven(scene, is_released):
+async def test_undo_by_key_after_a_restart_is_proven(scene, is_early_release):
     saga = undeclared()
     saga.steps[0].compensation.by_key = True
     end, _ = await scene.play(saga, 5, "roll back", barrier=False, restarts=True, forgiving=True)
     assert (type(end), end.unproven) == (Compensated, False)
 
 
-async def test_undo_without_the_stored_response_is_unproven(scene, is_released):
+async def test_undo_without_the_stored_response_is_unproven(scene, is_early_release):
     end, points = await scene.play(undeclared(), 5, "roll back", barrier=False, restarts=True, forgiving=True)
-    assert (type(end), end.unproven, points) == (Compensated, is_released, INITIAL_POINTS - 5 * is_released)
+    assert (type(end), end.unproven, points) == (Compensated, is_early_release, INITIAL_POINTS - 5 * is_early_release)
 
 
-async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(scene, is_released):
+async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(scene, is_early_release):
     saga = definition()
     saga.steps[0].compensation.retry.maximum_refusal_count = 1
     end, _ = await scene.play(saga, 5, "run without the barrier", barrier=False)
     assert isinstance(end, CompensationFailed)
-    assert ("not made here" if is_released else "no record") in end.dead_letters[0].last_error
+    assert ("not made here" if is_early_release else "no record") in end.dead_letters[0].last_error
 
 
-async def test_declared_barrier_without_the_row_refuses(scene, is_released):
-    if is_released:
+async def test_declared_barrier_without_the_row_refuses(scene, is_early_release):
+    if is_early_release:
         pytest.skip("a released barrier cannot be told that the action happened")
     end, _ = await scene.play(definition(), 5, "run without the barrier")
     assert "no record" in end.dead_letters[0].last_error
@@ -289,6 +293,8 @@ async def test_declared_barrier_without_the_row_refuses(scene, is_released):
     ],
     ids=["added before the retry", "added before the lookup", "removed"],
 )
-async def test_changed_barrier_proves_nothing_about_an_unknown_attempt(scene, is_released, saga, barrier, expected):
+async def test_changed_barrier_proves_nothing_about_an_unknown_attempt(
+    scene, is_early_release, saga, barrier, expected
+):
     end, _ = await scene.play(definition(**saga), 5, "lose the request", barrier=barrier)
     assert (type(end), scene.unproven) == (expected, True)
