@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 
 from amends import SagaClient
-from amends._channel import open_channel
+from amends._connection.channel import open_channel
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator.ledger.factory import upgrade
 from benchmarks.load import declared, direct, order_saga

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import uvloop
 
-from amends._threads import to_thread
+from amends._shared.threads import to_thread
 from amends_coordinator.embedding import EmbeddedSettings, Embedding, ledger_identity
 from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.grpc_api.server import ApiServer, CannotListenError, target

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends._inputs import clean
+from amends._shared.inputs import clean
 from amends_coordinator.ledger.factory import MEMORY_URL, dialect_of
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.ports.ledger.cluster import Application

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._tracing import untraced
+from amends._shared.tracing import untraced
 from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.shared_capacity import SharedCapacity

@@ -12,7 +12,7 @@ from pydantic import Field, ValidationError, ValidationInfo, field_validator, mo
 from pydantic_core import PydanticKnownError
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from amends._inputs import clean, expand_home, parse_count, parse_seconds, parse_size
+from amends._shared.inputs import clean, expand_home, parse_count, parse_seconds, parse_size
 from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.telemetry.config import TelemetryConfig, is_loopback
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from amends._client.step_requests import DeferredStep
     from amends._client.sync_client import SyncSagaClient, SyncSagaHandle
     from amends._client.sync_sagas import SyncAttachedSaga, SyncOpenSaga
-    from amends._credentials import Credentials
+    from amends._connection.credentials import Credentials
     from amends._definition.conditions import Condition, is_one_of, is_set, not_, not_none
     from amends._definition.functions import FunctionStep, Service
     from amends._definition.methods import Call, Method, method
@@ -198,7 +198,7 @@ HOMES = (
     "_definition.options",
     "keys",
     "results",
-    "_credentials",
+    "_connection.credentials",
     "_definition.conditions",
     "_definition.templates",
     "_definition.methods",

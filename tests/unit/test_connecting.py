@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import grpc.aio
 import pytest
 
-from amends import _channel
+from amends._connection.channel import CHANNEL_OPTIONS
 from amends_coordinator.calls.channels import channel_options
 from tests.support.scenarios.frames import RawResponse, message, raw_response_server
 
@@ -24,7 +24,7 @@ LATE = RawResponse(late_s=0.6, body=message(b"here"), trailers=((b"grpc-status",
 
 EVERY_CHANNEL = pytest.mark.parametrize(
     "options",
-    [channel_options("127.0.0.1:7101", 1 << 20), _channel.CHANNEL_OPTIONS],
+    [channel_options("127.0.0.1:7101", 1 << 20), CHANNEL_OPTIONS],
     ids=["coordinator", "client"],
 )
 

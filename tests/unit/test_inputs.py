@@ -15,12 +15,12 @@ from google.protobuf.json_format import MessageToJson
 from typer.testing import CliRunner
 
 import amends
-from amends._credentials import Credentials
-from amends._formats import duration
-from amends._inputs import parse_seconds, parse_toml
-from amends._modules import split_reference
+from amends._connection.credentials import Credentials
 from amends._operator.payloads import pack_payload
-from amends._tls import watch_tls
+from amends._shared.formats import duration
+from amends._shared.inputs import parse_seconds, parse_toml
+from amends._shared.modules import split_reference
+from amends._shared.tls.files import watch_tls
 from amends.cli.app import app
 from amends.cli.commands import key
 from amends.testing import runner

@@ -15,8 +15,8 @@ import jwt
 import requests
 from cachetools import LRUCache
 
-from amends._threads import to_thread
-from amends._tls import CredentialsError, WatchedFiles
+from amends._shared.threads import to_thread
+from amends._shared.tls.files import CredentialsError, WatchedFiles
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
 from amends_coordinator.logger import get_logger
 

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
-from amends._inputs import encode_like, parse_toml
-from amends._tls import CredentialsError
+from amends._shared.inputs import encode_like, parse_toml
+from amends._shared.tls.files import CredentialsError
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.definitions.errors import quote
 

@@ -14,7 +14,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
-from amends._batching import StreamEndedError
+from amends._shared.batching import StreamEndedError
 from amends_coordinator.calls.call_stream import CallStreams, unary_call
 from amends_coordinator.core.model.answer import (
     ABORT_TRAILER,

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import grpc
 
-from amends._batching import (
+from amends._shared.batching import (
     CALL_STREAM_HEADER,
     HANDSHAKE_TIMEOUT_S,
     MAX_STREAM_BYTES,

@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from amends._tls_errors import tls_cause
+from amends._shared.tls.errors import tls_cause
 from amends_coordinator.calls.call_stream import CallStreams
 from amends_coordinator.calls.tls import Credentials, SecretError, Secrets, open_channel, read_credentials
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
 
-    from amends._tls import TlsMaterial, WatchedFiles
+    from amends._shared.tls.files import TlsMaterial, WatchedFiles
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.ledger import InstanceRow
 

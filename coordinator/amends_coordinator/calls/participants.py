@@ -20,7 +20,7 @@ from amends_coordinator.ports.participants import FULL
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from amends._tls import TlsMaterial, WatchedFiles
+    from amends._shared.tls.files import TlsMaterial, WatchedFiles
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import InstanceRow
     from amends_coordinator.ports.participants import CallRequest, Directory

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError, EncodeError
 
-from amends._payload_marks import may_have_marks
-from amends._payload_rules import class_rules, form_of
+from amends._shared.payloads.marks import may_have_marks
+from amends._shared.payloads.rules import class_rules, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name

@@ -19,7 +19,7 @@ from cachetools import LRUCache
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._metadata import SAGA_ID
+from amends._shared.metadata import SAGA_ID
 from amends_coordinator.auth.audit import AuditLog, CallAudit
 from amends_coordinator.auth.caller import Caller, current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError, UnauthenticatedError

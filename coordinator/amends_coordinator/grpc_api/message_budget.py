@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from amends._batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
+from amends._shared.batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
 from amends_coordinator.engine.byte_semaphore import ByteSemaphore
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
 
-from amends._tracing import EXCEPTION_EVENT, EXCEPTION_TYPE
+from amends._shared.tracing import EXCEPTION_EVENT, EXCEPTION_TYPE
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import Instant, StepName, declared_name
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState

@@ -19,7 +19,7 @@ from amends import (
     current_step,
     not_,
 )
-from amends._channel import open_channel
+from amends._connection.channel import open_channel
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.v1.saga_definition_pb2 import SagaDefinition

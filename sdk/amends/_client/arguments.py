@@ -12,7 +12,7 @@ from google.protobuf.message import EncodeError, Message
 from opentelemetry import baggage
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from amends._formats import parse_enum
+from amends._shared.formats import parse_enum
 from amends.errors import DefinitionError, FieldFault, InvalidRequestError
 from amends.v1.saga_pb2 import Saga
 

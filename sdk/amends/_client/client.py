@@ -16,7 +16,6 @@ from uuid import UUID, uuid4
 
 import grpc
 
-from amends._channel import AnyCredentials, check_target
 from amends._client.arguments import build_request, either, invalid_argument, saga_id_text, saga_states, trace_headers
 from amends._client.attached_saga import SHARED_REQUEST_ID, AttachedSaga
 from amends._client.handle import (
@@ -35,7 +34,8 @@ from amends._client.session import Session
 from amends._client.start_requests import StoredStart, start_request
 from amends._client.step_requests import StepRequests
 from amends._client.transport import LARGE_INPUT_BYTES, Timeouts, Transport
-from amends._credentials import Credentials
+from amends._connection.channel import AnyCredentials, check_target
+from amends._connection.credentials import Credentials
 from amends._definition.options import check_duration, check_identifier, check_instant, check_type
 from amends._definition.payloads import message_class
 from amends._definition.saga import CompensationFailurePolicy, Saga

@@ -12,7 +12,6 @@ from typing import Any, Self, Unpack, cast, overload
 import grpc
 
 from amends._client.arguments import either
-from amends._client.claims import Claims
 from amends._client.effect import shorten
 from amends._client.handle import (
     action_intent,
@@ -24,6 +23,7 @@ from amends._client.handle import (
     unpack,
     wait_for_outcome,
 )
+from amends._client.known_steps import Claims
 from amends._client.session import Session
 from amends._client.step_requests import (
     ActionOptions,
@@ -38,7 +38,7 @@ from amends._client.step_requests import (
 )
 from amends._client.transport import PROBE_WAIT_S
 from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall
-from amends._formats import cut
+from amends._shared.formats import cut
 from amends.errors import (
     DefinitionError,
     PastPointOfNoReturnError,

@@ -17,10 +17,10 @@ from amends._client.arguments import pack
 from amends._client.handle import action_intent, unpack
 from amends._client.session import Session
 from amends._client.step_requests import Prepared
-from amends._database_writes import DatabaseWrites
 from amends._definition.payloads import to_message
-from amends._formats import escape
-from amends._tracing import record_exception, wants_exception_details
+from amends._inference.database_writes import DatabaseWrites
+from amends._shared.formats import escape
+from amends._shared.tracing import record_exception, wants_exception_details
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,

@@ -21,8 +21,8 @@ from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
 from amends._definition.payloads import from_message, message_class, to_message
 from amends._definition.steps import Step
-from amends._formats import enum_word
-from amends._payload_marks import attach, table_in_any
+from amends._shared.formats import enum_word
+from amends._shared.payloads.marks import attach, table_in_any
 from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import (

@@ -17,10 +17,10 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
-from amends._failover import FailoverChannel
-from amends._green_threads import refuse_green_threads
-from amends._poller import handle_loop_error
-from amends._threads import ThreadPool
+from amends._connection.failover import FailoverChannel
+from amends._connection.green_threads import refuse_green_threads
+from amends._connection.poller import handle_loop_error
+from amends._shared.threads import ThreadPool
 from amends.errors import ClientClosedError, UnsupportedRuntimeError
 
 T = TypeVar("T")

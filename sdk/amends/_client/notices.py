@@ -11,8 +11,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 
-from amends._formats import cut
-from amends._tracing import untraced
+from amends._shared.formats import cut
+from amends._shared.tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Intent, Saga
 

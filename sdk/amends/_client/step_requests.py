@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, Unpack, cast
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.empty_pb2 import Empty
 
-from amends._batching import DescriptorSet
 from amends._client.arguments import build_request, either, pack
 from amends._definition.conditions import Condition
 from amends._definition.definition import build_steps, files_of
@@ -36,6 +35,7 @@ from amends._definition.references import FailureReference, Scope, message_refer
 from amends._definition.saga import Saga
 from amends._definition.steps import SideCalls, StepKind, StepOptions, can_be_undone
 from amends._definition.templates import template_of
+from amends._shared.batching import DescriptorSet
 from amends.errors import DefinitionError, UnknownFieldError
 from amends.v1.saga_definition_pb2 import Step
 from amends.v1.saga_service_pb2 import AnnounceStepRequest, CommitSagaRequest, ExecuteStepRequest

@@ -10,16 +10,16 @@ from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 from uuid import UUID
 
-from amends._channel import AnyCredentials
 from amends._client.client import In, Out, SagaClient
 from amends._client.django_transactions import refuse_sqlite_transaction
 from amends._client.handle import SagaHandle
 from amends._client.loop_thread import CHANNELS, Runner, process_loop
 from amends._client.sync_sagas import Driven, SyncAttachedSaga, SyncOpenSaga
 from amends._client.transport import Transport
+from amends._connection.channel import AnyCredentials
+from amends._connection.poller import hide_spurious_wakeups
 from amends._definition.saga import Saga
 from amends._definition.steps import Step
-from amends._poller import hide_spurious_wakeups
 from amends.errors import ClientClosedError
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1 import saga_pb2

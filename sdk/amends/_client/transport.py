@@ -19,15 +19,15 @@ from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # no p
 from grpc import StatusCode
 
 from amends import errors
-from amends._batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
-from amends._channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
 from amends._client.starts import DETAILS, DrivenAttempt, StartBatcher, allows_batching
-from amends._credentials import Credentials
-from amends._failover import FailoverChannel
-from amends._tls_errors import tls_cause
-from amends._tracing import untraced
+from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
+from amends._connection.credentials import Credentials
+from amends._connection.failover import FailoverChannel
+from amends._shared.batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
+from amends._shared.tls.errors import tls_cause
+from amends._shared.tracing import untraced
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse

@@ -17,11 +17,11 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from amends._connection.credentials import Credentials
 from amends._console.forms import describe_error
 from amends._console.pages import commands, dead_letters, holds, overview, registry, sagas
 from amends._console.security import SecurityMiddleware
 from amends._console.visit import Backend, Visit
-from amends._credentials import Credentials
 from amends._operator.errors import CommandError
 from amends.errors import CoordinatorError, CredentialsError
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from amends._channel import is_local
+from amends._connection.channel import is_local
 from amends._operator.errors import CommandError
 
 DEFAULT_PORT = 7080

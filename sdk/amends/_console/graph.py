@@ -6,8 +6,8 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from amends._console.rendering import label, word
-from amends._summary import Fold, summarize
-from amends._timeline import intent_state
+from amends._operator.summary import Fold, summarize
+from amends._operator.timeline import intent_state
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DIRECTION_COMPENSATION, RESOLUTION_UNDONE_BY_HAND, Intent, Saga
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from amends._bulk import BulkRun
+from amends._operator.bulk import BulkRun
 
 
 class Job:

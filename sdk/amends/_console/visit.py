@@ -13,10 +13,10 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
+from amends._connection.credentials import Credentials
 from amends._console.config import Config
 from amends._console.rendering import environment
 from amends._console.security import Sessions
-from amends._credentials import Credentials
 from amends._operator.connection import Connection
 from amends.errors import UnauthenticatedError
 from amends.v1.operator_service_pb2 import GetCallerRequest, GetCallerResponse

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from amends._definition.payloads import codec_of
 from amends._definition.references import source_of
-from amends._payload_rules import MODEL
+from amends._shared.payloads.rules import MODEL
 from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField
 

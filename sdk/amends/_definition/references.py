@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._payload_rules import BOX, UNION, form_of, is_repeated
+from amends._shared.payloads.rules import BOX, UNION, form_of, is_repeated
 from amends.errors import NotAValueError, UnknownFieldError
 from amends.v1 import saga_definition_pb2
 

@@ -26,8 +26,8 @@ from amends._definition.references import (
     shape_of_message,
     source_of,
 )
-from amends._payload_marks import add_marks, detach, implied_marks, marks_of, python_messages
-from amends._payload_rules import BOX, UNION, field_rule, holds_marked, is_repeated
+from amends._shared.payloads.marks import add_marks, detach, implied_marks, marks_of, python_messages
+from amends._shared.payloads.rules import BOX, UNION, field_rule, holds_marked, is_repeated
 from amends.errors import DefinitionError, WrongMessageError
 from amends.v1 import saga_definition_pb2
 from amends.v1.annotations_pb2 import PayloadField

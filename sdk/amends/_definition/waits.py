@@ -11,7 +11,7 @@ from amends._definition.descriptors import descriptor_of
 from amends._definition.options import check_duration
 from amends._definition.payloads import message_class
 from amends._definition.references import source_of
-from amends._waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
+from amends._shared.waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2 as pb
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from typing import Any as Json
 
 from amends._operator.json_input import InvalidFieldError, WrittenFloat, check_json
-from amends._payload_json import escaped
-from amends._payload_marks import add_marks, marks_of
-from amends._payload_reading import has_value
-from amends._payload_rules import (
+from amends._shared.payloads.json import escaped
+from amends._shared.payloads.marks import add_marks, marks_of
+from amends._shared.payloads.reading import has_value
+from amends._shared.payloads.rules import (
     BOX,
     BOX_KEY,
     TUPLE,

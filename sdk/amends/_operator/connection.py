@@ -8,7 +8,7 @@ from contextlib import aclosing
 from functools import partial
 
 from amends._client.transport import Timeouts, Transport
-from amends._credentials import Credentials
+from amends._connection.credentials import Credentials
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub

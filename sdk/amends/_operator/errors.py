@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from amends._formats import escape
+from amends._shared.formats import escape
 
 USAGE = 2
 """The exit code for unusable arguments."""

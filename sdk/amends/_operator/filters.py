@@ -12,10 +12,10 @@ from typing import Any
 import grpc
 from google.protobuf.descriptor import EnumDescriptor
 
-from amends._formats import cut, parse_enum, some_of
-from amends._inputs import as_rfc3339, clean, parse_seconds
 from amends._operator.connection import Connection
 from amends._operator.errors import USAGE, CommandError
+from amends._shared.formats import cut, parse_enum, some_of
+from amends._shared.inputs import as_rfc3339, clean, parse_seconds
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest
 from amends.v1.saga_pb2 import DeadLetter, Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest

@@ -24,10 +24,10 @@ from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from amends._formats import cut
-from amends._inputs import BOM, as_rfc3339, parse_seconds
 from amends._operator.errors import CommandError
-from amends._payload_rules import value_field
+from amends._shared.formats import cut
+from amends._shared.inputs import BOM, as_rfc3339, parse_seconds
+from amends._shared.payloads.rules import value_field
 
 M = TypeVar("M", bound=Message)
 

@@ -23,12 +23,12 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends._client.transport import Transport
-from amends._inputs import clean, expand_home
 from amends._operator.class_json import mark_nulls, natural_json, proto_json
 from amends._operator.errors import CommandError
 from amends._operator.json_input import fill_message, load_json, parse_json
-from amends._payload_marks import attach, table_in_any
-from amends._payload_rules import form_of
+from amends._shared.inputs import clean, expand_home
+from amends._shared.payloads.marks import attach, table_in_any
+from amends._shared.payloads.rules import form_of
 from amends.errors import CoordinatorError
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Saga

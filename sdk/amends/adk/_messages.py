@@ -9,7 +9,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
-from amends._payload_rules import is_repeated
+from amends._shared.payloads.rules import is_repeated
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor

@@ -22,7 +22,7 @@ from amends._client.handle import unpack
 from amends._client.step_requests import CallOptions
 from amends._definition.descriptors import step_options
 from amends._definition.functions import FunctionStep
-from amends._payload_marks import attach, detach, table_in_any
+from amends._shared.payloads.marks import attach, detach, table_in_any
 from amends.adk._arguments import Arguments
 from amends.adk._messages import leaves
 from amends.adk._values import canonical

@@ -35,7 +35,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
 from amends._definition.payloads import codec_of
-from amends._payload_json import INT
+from amends._shared.payloads.json import INT
 from amends.adk._messages import message_json
 
 if TYPE_CHECKING:

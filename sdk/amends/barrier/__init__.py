@@ -23,8 +23,8 @@ except ImportError as error:
         name="sqlalchemy",
     ) from error
 
-from amends._barrier.effect import Effect, EffectState
-from amends._barrier.errors import BarrierUseError
+from amends._storage.barrier.effect import Effect, EffectState
+from amends._storage.barrier.errors import BarrierUseError
 from amends.barrier.blocks import before_commit
 from amends.barrier.effect import effect
 from amends.barrier.lookup import lookup

@@ -9,8 +9,8 @@ from typing import cast
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from amends._barrier.errors import BarrierUseError
-from amends._barrier.guards import AsyncBlock, SyncBlock, current_block
+from amends._storage.barrier.errors import BarrierUseError
+from amends._storage.barrier.guards import AsyncBlock, SyncBlock, current_block
 from amends.barrier.databases import AsyncSessionStore, SessionStore
 
 

@@ -12,9 +12,9 @@ from sqlalchemy import event, exc
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session
 
-from amends._barrier.errors import BarrierUseError, log, translate_driver_error, unreachable
-from amends._barrier.replication import CancelledWaits
-from amends._barrier.store import Row, Store, Values, check_database
+from amends._storage.barrier.errors import BarrierUseError, log, translate_driver_error, unreachable
+from amends._storage.barrier.replication import CancelledWaits
+from amends._storage.barrier.store import Row, Store, Values, check_database
 from amends.barrier import statements
 from amends.barrier.tables import BARRIER
 from amends.participant._dispatch.concurrency import run_to_completion
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from amends._barrier.rules import RowState
+    from amends._storage.barrier.rules import RowState
 
 T = TypeVar("T")
 

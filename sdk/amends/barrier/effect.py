@@ -9,7 +9,7 @@ from typing import Any, overload
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
-from amends._barrier.effect import Effect, GuardedEffect
+from amends._storage.barrier.effect import Effect, GuardedEffect
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
 from amends.barrier.databases import is_async
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, overload
 
-from amends._barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
+from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
 from amends.barrier.databases import SessionStore, is_async
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
     from sqlalchemy.orm import Session, sessionmaker
 
-    from amends._barrier.store import Store
+    from amends._storage.barrier.store import Store
 
 
 @overload

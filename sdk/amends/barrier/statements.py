@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import bindparam, delete, extract, select, text, tuple_, update
 from sqlalchemy.dialects import postgresql, sqlite
 
-from amends._barrier.rules import RowState
-from amends._barrier.store import SET_LOCK_TIMEOUT, Row, Values
+from amends._storage.barrier.rules import RowState
+from amends._storage.barrier.store import SET_LOCK_TIMEOUT, Row, Values
 from amends.barrier.compiled import Compiled
 from amends.barrier.tables import BARRIER, HORIZON
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, overload
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends._barrier.transaction import GuardedTransaction
+from amends._storage.barrier.transaction import GuardedTransaction
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
 from amends.barrier.databases import is_async
 

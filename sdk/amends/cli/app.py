@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from amends import __version__
-from amends._inputs import clean
+from amends._shared.inputs import clean
 from amends.cli.commands.check import check
 from amends.cli.commands.cluster import node_commands
 from amends.cli.commands.console import console

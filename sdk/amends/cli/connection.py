@@ -12,13 +12,13 @@ import grpc
 import typer
 
 import amends
-from amends._channel import check_target
 from amends._client.transport import Outage, Request, Response
-from amends._credentials import Credentials
-from amends._formats import cut
-from amends._inputs import clean
+from amends._connection.channel import check_target
+from amends._connection.credentials import Credentials
 from amends._operator.connection import CALL_TIMEOUT_S, RETRIED_REASONS, Connection
 from amends._operator.errors import CommandError
+from amends._shared.formats import cut
+from amends._shared.inputs import clean
 from amends.errors import CoordinatorError, CoordinatorUnavailableError, EmbeddedError, InvalidAddressError
 
 DEFAULT_COORDINATOR = "localhost:7070"

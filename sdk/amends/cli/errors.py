@@ -8,9 +8,9 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
-from amends._formats import cut, escape
-from amends._inputs import BOM
 from amends._operator.errors import CommandError
+from amends._shared.formats import cut, escape
+from amends._shared.inputs import BOM
 from amends.errors import CredentialsError
 
 

@@ -10,9 +10,9 @@ from typing import Annotated, Any
 
 import typer
 
-from amends._formats import cut
-from amends._inputs import clean, expand_home
 from amends._operator.filters import letter_filters, saga_filters
+from amends._shared.formats import cut
+from amends._shared.inputs import clean, expand_home
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest
 from amends.v1.saga_service_pb2 import ListSagasRequest
 

@@ -19,10 +19,10 @@ except ImportError as error:
         'amends.django needs Django. In a checkout, run: pip install ".[django]"', name="django"
     ) from error
 
-from amends._barrier.effect import Effect, EffectState
-from amends._barrier.errors import BarrierUseError
-from amends._outbox.errors import OutboxUseError
-from amends._outbox.options import RelayOptions
+from amends._storage.barrier.effect import Effect, EffectState
+from amends._storage.barrier.errors import BarrierUseError
+from amends._storage.outbox.errors import OutboxUseError
+from amends._storage.outbox.options import RelayOptions
 from amends.django._blocks import alookup, atomic, effect, lookup, purge
 from amends.django._relay import Relay
 from amends.django._starts import start_saga

@@ -10,13 +10,13 @@ from datetime import timedelta
 from functools import wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
-from amends._barrier.claims import GuardedCall
-from amends._barrier.effect import Effect, GuardedEffect
-from amends._barrier.errors import BarrierUseError
-from amends._barrier.guards import AsyncBlock, SyncBlock, WorkT
-from amends._barrier.lookup import guarded_lookup
-from amends._barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
-from amends._barrier.transaction import GuardedTransaction
+from amends._storage.barrier.claims import GuardedCall
+from amends._storage.barrier.effect import Effect, GuardedEffect
+from amends._storage.barrier.errors import BarrierUseError
+from amends._storage.barrier.guards import AsyncBlock, SyncBlock, WorkT
+from amends._storage.barrier.lookup import guarded_lookup
+from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
+from amends._storage.barrier.transaction import GuardedTransaction
 from amends.django._store import AsyncDjangoStore, DjangoStore
 from amends.django._transactions import alias_for
 from amends.participant.context import current_step

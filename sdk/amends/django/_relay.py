@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import Error, connections
 
-from amends._barrier.errors import UNDEFINED_TABLE, sqlstate_of
-from amends._barrier.store import DATABASES
-from amends._outbox.errors import OutboxUseError
-from amends._outbox.event import Event
-from amends._outbox.relay import DEFAULTS, BaseRelay
-from amends._outbox.store import LEASE_NAME, WaitingEvent
-from amends._threads import ThreadPool
+from amends._shared.threads import ThreadPool
+from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of
+from amends._storage.barrier.store import DATABASES
+from amends._storage.outbox.errors import OutboxUseError
+from amends._storage.outbox.event import Event
+from amends._storage.outbox.relay import DEFAULTS, BaseRelay
+from amends._storage.outbox.store import LEASE_NAME, WaitingEvent
 from amends.django._transactions import CREATE_TABLES, Result, Transaction, alias_for, execute, parse_time, time_sql
 
 if TYPE_CHECKING:
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
     from amends._client.client import SagaClient
     from amends._client.sync_client import SyncSagaClient
-    from amends._outbox.options import RelayOptions
-    from amends._outbox.publisher import Publisher
-    from amends._outbox.store import RelayStore
+    from amends._storage.outbox.options import RelayOptions
+    from amends._storage.outbox.publisher import Publisher
+    from amends._storage.outbox.store import RelayStore
 
 T = TypeVar("T")
 

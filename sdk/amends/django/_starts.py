@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import Error, connections
 
-from amends._barrier.effect import GuardedEffect
-from amends._barrier.guards import current_block
-from amends._outbox.errors import OutboxUseError
-from amends._outbox.starts import start_row
-from amends._outbox.store import wake_relays
+from amends._storage.barrier.effect import GuardedEffect
+from amends._storage.barrier.guards import current_block
+from amends._storage.outbox.errors import OutboxUseError
+from amends._storage.outbox.starts import start_row
+from amends._storage.outbox.store import wake_relays
 from amends.django._blocks import AsyncDjangoBlock, SyncDjangoBlock
 from amends.django._relay import explain, outbox_alias
 from amends.django._transactions import execute, insert_sql
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from amends._definition.saga import Saga
-    from amends._outbox.rows import Row
+    from amends._storage.outbox.rows import Row
 
 In = TypeVar("In")
 

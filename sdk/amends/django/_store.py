@@ -10,10 +10,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import Error, InterfaceError, OperationalError, connections
 
-from amends._barrier.errors import BarrierUseError, UndecidedError, sqlstate_of, translate_driver_error, unreachable
-from amends._barrier.rules import RowState
-from amends._barrier.store import SET_LOCK_TIMEOUT, Row, Store, Values
-from amends._database_writes import STATEMENT_START, WRITE, django_statement_text
+from amends._inference.database_writes import STATEMENT_START, WRITE, django_statement_text
+from amends._storage.barrier.errors import (
+    BarrierUseError,
+    UndecidedError,
+    sqlstate_of,
+    translate_driver_error,
+    unreachable,
+)
+from amends._storage.barrier.rules import RowState
+from amends._storage.barrier.store import SET_LOCK_TIMEOUT, Row, Store, Values
 from amends.django._transactions import CREATE_TABLES, Result, Transaction, execute, insert_sql, parse_time, time_sql
 from amends.participant._dispatch.concurrency import run_to_completion
 

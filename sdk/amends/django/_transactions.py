@@ -10,10 +10,10 @@ from weakref import WeakKeyDictionary
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, Error, connections, router, transaction
 
-from amends._barrier.errors import BarrierUseError, UndecidedError, log
-from amends._barrier.replication import CancelledWaits
-from amends._barrier.store import check_database
-from amends._failure_points import Point, reach
+from amends._shared.failure_points import Point, reach
+from amends._storage.barrier.errors import BarrierUseError, UndecidedError, log
+from amends._storage.barrier.replication import CancelledWaits
+from amends._storage.barrier.store import check_database
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

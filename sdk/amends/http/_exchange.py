@@ -21,7 +21,7 @@ from typing import Any, cast
 
 import httpx
 
-from amends._failure_points import reach, suspend_if_interleaved
+from amends._shared.failure_points import reach, suspend_if_interleaved
 from amends.http._failures import InjectedError, point_of
 
 ERROR_BODY_LIMIT_BYTES = 1 << 20

@@ -8,7 +8,7 @@ from http import HTTPStatus
 
 import httpx
 
-from amends._failure_points import Failure, Point
+from amends._shared.failure_points import Failure, Point
 from amends.http._options import SAFE_METHODS
 
 _MESSAGE = "injected by the fault matrix"

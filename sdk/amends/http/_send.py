@@ -16,7 +16,7 @@ import httpx
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._client.effect import database_writes_of
-from amends._started_work import note_application
+from amends._inference.started_work import note_application
 from amends.http import _exchange
 from amends.http._options import DEADLINE_HEADER, HTTPX_OPTIONS, KEY_HEADER, SAFE_METHODS, SendOptions, check
 from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from amends._database_writes import DatabaseWrites
+from amends._inference.database_writes import DatabaseWrites
 from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
 from amends.participant.errors import NotDone, Rejected
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 from langchain_core.runnables import ensure_config
 
 from amends._client.attached_saga import AttachedSaga
-from amends._client.claims import steps_with_effects
+from amends._client.known_steps import steps_with_effects
 from amends._client.sync_sagas import SyncAttachedSaga
 from amends.errors import SagaNotRunningError, StepNameInUseError, StepRejected
 from amends.langgraph._executor import NodeRunner

@@ -15,11 +15,11 @@ except ImportError as error:
         name="sqlalchemy",
     ) from error
 
-from amends._outbox.errors import OutboxUseError, PublishError, PublisherUnavailableError
-from amends._outbox.event import Event
-from amends._outbox.options import RelayOptions
-from amends._outbox.publisher import Publisher
-from amends._outbox.rows import PAYLOAD_LIMIT_BYTES
+from amends._storage.outbox.errors import OutboxUseError, PublishError, PublisherUnavailableError
+from amends._storage.outbox.event import Event
+from amends._storage.outbox.options import RelayOptions
+from amends._storage.outbox.publisher import Publisher
+from amends._storage.outbox.rows import PAYLOAD_LIMIT_BYTES
 from amends.outbox.memory import MemoryPublisher
 from amends.outbox.publishing import publish
 from amends.outbox.relay import Relay

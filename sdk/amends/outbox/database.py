@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends._threads import ThreadPool
+from amends._shared.threads import ThreadPool
 from amends.barrier.databases import commit_replicated
 from amends.outbox.statements import SessionRelayStore
 from amends.outbox.tables import OUTBOX
@@ -17,7 +17,7 @@ from amends.outbox.writing import check_database, translate_error
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends._outbox.store import RelayStore
+    from amends._storage.outbox.store import RelayStore
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from amends._outbox.event import Event
+    from amends._storage.outbox.event import Event
 
 
 class MemoryPublisher:

@@ -29,7 +29,7 @@ from nats.aio.client import Client
 from nats.js import errors as stream_errors
 from nats.js.api import Header
 
-from amends._outbox.errors import PublishError, PublisherUnavailableError
+from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from nats.js.api import PubAck
 
-    from amends._outbox.event import Event
+    from amends._storage.outbox.event import Event
 
     Connect: TypeAlias = Callable[[], Awaitable[Client]]
     Publishing: TypeAlias = Coroutine[Any, Any, PubAck]

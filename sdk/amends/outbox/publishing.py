@@ -9,9 +9,9 @@ from google.protobuf.message import Message
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from amends._barrier.guards import current_block
-from amends._outbox.errors import OutboxUseError
-from amends._outbox.rows import Row, new_row
+from amends._storage.barrier.guards import current_block
+from amends._storage.outbox.errors import OutboxUseError
+from amends._storage.outbox.rows import Row, new_row
 from amends.barrier import BarrierUseError, before_commit
 from amends.barrier.transaction import AsyncTransaction, SyncTransaction
 from amends.outbox import writing

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._outbox.relay import DEFAULTS, BaseRelay
+from amends._storage.outbox.relay import DEFAULTS, BaseRelay
 from amends.outbox.database import Database
 
 if TYPE_CHECKING:
     from amends._client.client import SagaClient
     from amends._client.sync_client import SyncSagaClient
-    from amends._outbox.options import RelayOptions
-    from amends._outbox.publisher import Publisher
+    from amends._storage.outbox.options import RelayOptions
+    from amends._storage.outbox.publisher import Publisher
     from amends.outbox.database import Sessions
 
 

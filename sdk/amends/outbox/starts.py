@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from amends._outbox.starts import start_row
+from amends._storage.outbox.starts import start_row
 from amends.outbox.publishing import add_row
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from sqlalchemy import ColumnElement, Float, cast, delete, extract, func, or_, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 
-from amends._outbox.event import Event
-from amends._outbox.store import LEASE_NAME, WaitingEvent
+from amends._storage.outbox.event import Event
+from amends._storage.outbox.store import LEASE_NAME, WaitingEvent
 from amends.outbox.tables import OUTBOX, RELAY
 
 if TYPE_CHECKING:

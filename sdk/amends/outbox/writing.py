@@ -16,8 +16,8 @@ from sqlalchemy import BigInteger, bindparam, event, func, insert, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from amends._outbox.errors import OutboxUseError
-from amends._outbox.store import wake_relays
+from amends._storage.outbox.errors import OutboxUseError
+from amends._storage.outbox.store import wake_relays
 from amends.outbox.tables import OUTBOX, RELAY
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import SessionTransaction
 
-    from amends._outbox.rows import Row
+    from amends._storage.outbox.rows import Row
 
 DATABASES = ("postgresql", "sqlite")
 UNDEFINED_TABLE = "42P01"  # SQLSTATE

@@ -14,8 +14,8 @@ from typing import TypeVar, cast
 
 import grpc
 
-from amends._channel import check_target
-from amends._credentials import Credentials
+from amends._connection.channel import check_target
+from amends._connection.credentials import Credentials
 from amends.errors import InvalidAddressError
 from amends.participant.errors import InvalidParticipantError
 

@@ -19,7 +19,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
-from amends._metadata import fit_metadata
+from amends._shared.metadata import fit_metadata
 from amends.participant.errors import OutcomeUnknownError, Rejected, TryLater
 
 log = logging.getLogger("amends.participant")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import grpc
     from google.protobuf.message import Message
 
-    from amends._database_writes import DatabaseWrites
+    from amends._inference.database_writes import DatabaseWrites
     from amends.participant._guards import ActionReader, Guard, SyncGuard
 
 SagaId = NewType("SagaId", str)

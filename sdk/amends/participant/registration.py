@@ -21,12 +21,12 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import ServiceDescriptor
 
-from amends._channel import AnyCredentials, Backoff, is_local, open_channel, uses_tls
-from amends._failover import FailoverChannel
-from amends._green_threads import refuse_green_threads
-from amends._poller import hide_spurious_wakeups
-from amends._tls_errors import tls_cause
-from amends._tracing import untraced
+from amends._connection.channel import AnyCredentials, Backoff, is_local, open_channel, uses_tls
+from amends._connection.failover import FailoverChannel
+from amends._connection.green_threads import refuse_green_threads
+from amends._connection.poller import hide_spurious_wakeups
+from amends._shared.tls.errors import tls_cause
+from amends._shared.tracing import untraced
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.exception_reports import DEV_INSTANCES

@@ -16,9 +16,9 @@ from typing import Protocol, Self
 
 import grpc
 
-from amends._channel import AnyCredentials
-from amends._tls import METADATA_OPTIONS
-from amends._tracing import outside_trace
+from amends._connection.channel import AnyCredentials
+from amends._shared.tls.files import METADATA_OPTIONS
+from amends._shared.tracing import outside_trace
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
 from amends.participant._dispatch.call_stream import CallStreamHandler

@@ -23,8 +23,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from amends._inputs import clean
-from amends._modules import is_existing_file, is_path, module_name, split_reference
+from amends._shared.inputs import clean
+from amends._shared.modules import is_existing_file, is_path, module_name, split_reference
 from amends.testing._matrix.matrix import AnyMatrix, is_matrix
 
 if TYPE_CHECKING:

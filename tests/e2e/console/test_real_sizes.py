@@ -22,7 +22,7 @@ from typer.testing import CliRunner
 from amends import ParticipantServer, Rejected, Retry, Saga, Service, current_step
 from amends._console.config import Config
 from amends._console.server import serve_console
-from amends._formats import duration, micros
+from amends._shared.formats import duration, micros
 from amends.cli.app import app
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub

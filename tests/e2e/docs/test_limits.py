@@ -2,9 +2,11 @@
 
 import re
 
-from amends import _batching, _bulk, _metadata, _payload_json
 from amends._client import transport
-from amends._outbox.rows import HEADERS_LIMIT_BYTES, PAYLOAD_LIMIT_BYTES
+from amends._operator import bulk
+from amends._shared import batching, metadata
+from amends._shared.payloads import json as payload_json
+from amends._storage.outbox.rows import HEADERS_LIMIT_BYTES, PAYLOAD_LIMIT_BYTES
 from amends_coordinator.core import text
 from amends_coordinator.core.model import client, plan, saga
 from amends_coordinator.definitions.bindings import targets
@@ -38,7 +40,7 @@ LIMITS = {
     "The request of a call that must succeed": [size_limits.MUST_SUCCEED_LIMIT_BYTES],
     "A response of a participant": [PAYLOAD],
     "All payloads of a saga": [DEFAULTS.effective_saga_limit_bytes],
-    "Levels of a JSON value in a Python payload": [_payload_json.MAX_DEPTH],
+    "Levels of a JSON value in a Python payload": [payload_json.MAX_DEPTH],
     "Steps": [step_order.MAX_STEPS],
     "Size without descriptors": [response_size.DEFINITION_LIMIT_BYTES],
     "Items of a fan-out": [plan.MAX_ITEMS],
@@ -48,9 +50,9 @@ LIMITS = {
     "List index in a binding": [targets.MAX_INDEX],
     "`maximum_attempts` of a call": [durations.MAX_ATTEMPTS],
     "Steps of a client-driven saga": [client.MAX_STEPS, step_order.MAX_STEPS],
-    "Characters in a saga id": [len(_metadata.SAGA_ID.match("a" * 1_000)[0])],
-    "Labels": [_metadata.LABEL_COUNT_LIMIT, _metadata.LABEL_VALUE_LIMIT],
-    "Metadata": [_metadata.METADATA_COUNT_LIMIT, _metadata.METADATA_LIMIT_BYTES],
+    "Characters in a saga id": [len(metadata.SAGA_ID.match("a" * 1_000)[0])],
+    "Labels": [metadata.LABEL_COUNT_LIMIT, metadata.LABEL_VALUE_LIMIT],
+    "Metadata": [metadata.METADATA_COUNT_LIMIT, metadata.METADATA_LIMIT_BYTES],
     "`baggage` and `tracestate`": [trace_context._BAGGAGE_BYTES, trace_context._TRACESTATE_BYTES],
     "Attempts kept of a call": [saga.FIRST_ATTEMPTS_KEPT, saga.LAST_ATTEMPTS_KEPT],
     "A stored error message, and its metadata": [text.TEXT_LIMIT_BYTES],
@@ -60,9 +62,9 @@ LIMITS = {
     "Items in a page of any list, including the audit log": [validation.PAGE_SIZE_LIMIT],
     "Wait of one request": [validation.WAIT_DEFAULT_S],
     "Open watches on a node": [DEFAULTS.max_watchers],
-    "Requests in one frame of an SDK stream": [_batching.FRAME_COUNT],
+    "Requests in one frame of an SDK stream": [batching.FRAME_COUNT],
     "A command's reason, and its claimed actor": [validation.REASON_LIMIT_BYTES, validation.CLAIM_LIMIT_BYTES],
-    "Dead letters in a bulk command": [_bulk.CONCURRENCY],
+    "Dead letters in a bulk command": [bulk.CONCURRENCY],
     "Holds with a target": [operator_service.HOLD_LIMIT],
     "Buckets of `GetSagaStatistics`": [statistics.MAX_BUCKETS],
     "Services of a participant": [validation.SERVICE_COUNT_LIMIT],

@@ -9,8 +9,8 @@ import pytest
 
 import amends
 from amends import barrier
-from amends._formats import micros
-from amends._timeline import timeline
+from amends._operator.timeline import timeline
+from amends._shared.formats import micros
 from amends.cli.render.bars import draw
 from amends.outbox import RelayOptions
 from amends_coordinator.participants_file import read_participants

@@ -12,7 +12,7 @@ from alembic.operations import Operations
 from sqlalchemy import NullPool, create_engine
 
 from amends import Committed, Compensated, ParticipantServer, Saga, Service
-from amends._batching import SMALL_REQUEST_HEADER
+from amends._shared.batching import SMALL_REQUEST_HEADER
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import delete, insert
 
 from amends import Compensated, CompensationFailed, OnUnknown, Saga, barrier
-from amends._barrier import terms
 from amends._definition.payloads import message_class
+from amends._storage.barrier import terms
 from amends.participant import context
 from amends.v1 import saga_pb2
 from amends_coordinator.calls.attempt import send

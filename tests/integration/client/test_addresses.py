@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from amends import InvalidAddressError, NotACoordinatorError, NotYetError, SagaClient
-from amends._channel import is_local
+from amends._connection.channel import is_local
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,8 @@ from datetime import timedelta
 import grpc
 import pytest
 
-from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, SagaClient, _failover
+from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, SagaClient
+from amends._connection import failover
 from amends.cli import connection
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, WaitSagaRequest
@@ -65,7 +66,7 @@ class Node(FakeCoordinator):
 
 @pytest.fixture
 def in_order(monkeypatch):
-    monkeypatch.setattr(_failover.random, "shuffle", lambda _: None)
+    monkeypatch.setattr(failover.random, "shuffle", lambda _: None)
 
 
 # An ipv4: target resolves to several addresses, as a DNS name does.

@@ -12,8 +12,9 @@ import grpc
 import pytest
 from opentelemetry import trace
 
-from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError, _batching
+from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError
 from amends._client import starts
+from amends._shared import batching
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
 from amends.v1.saga_service_pb2 import StartSagaRequest
@@ -176,7 +177,7 @@ async def test_deadlines_expire_in_order(coordinator: HoldingCoordinator) -> Non
 async def test_cancelled_queued_start_is_not_sent(
     coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_batching, "FRAME_COUNT", 1)
+    monkeypatch.setattr(batching, "FRAME_COUNT", 1)
     start_service = FakeStartService(coordinator)
     async with batching_client(coordinator, start_service) as client:
         first, second = (
@@ -246,7 +247,7 @@ async def test_stalled_stream_has_a_bounded_queue(
     coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Guards L2."""
-    monkeypatch.setattr(_batching, "MAX_STREAM_BYTES", 1 << 30)  # every start must meet the same stream
+    monkeypatch.setattr(batching, "MAX_STREAM_BYTES", 1 << 30)  # every start must meet the same stream
     async with batching_client(
         coordinator, StuckStarts(coordinator, capacity=4), call_timeout=timedelta(seconds=3)
     ) as client:
@@ -261,7 +262,7 @@ async def test_stalled_stream_has_a_bounded_queue(
 
 async def test_starts_avoid_a_frozen_stream(coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """Guards L2. The frozen stream is also closed, although its server never ends it."""
-    monkeypatch.setattr(_batching, "IDLE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(batching, "IDLE_TIMEOUT_S", 0.3)
     start_service = StuckStarts(coordinator)
     async with batching_client(coordinator, start_service) as client:
         monkeypatch.setattr(starts, "SILENCE_S", 0.05)
@@ -297,7 +298,7 @@ async def test_omitted_response_is_fetched_by_unary_call(coordinator: HoldingCoo
 
 
 async def test_idle_stream_is_closed(coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_batching, "IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(batching, "IDLE_TIMEOUT_S", 0.05)
     monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0.0)
     start_service = FakeStartService(coordinator)
     async with batching_client(coordinator, start_service) as client:

@@ -24,7 +24,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import amends.django
 from amends import AmendsError, Rejected, Service, StepRejected, TryLater, barrier
-from amends._database_writes import DatabaseWrites, django_statement_text
+from amends._inference.database_writes import DatabaseWrites, django_statement_text
 from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes, send
 from amends.testing import Rehearsal, run
 from tests.integration.http_steps.test_sagas import Stay
@@ -615,7 +615,7 @@ def test_statement_need_not_be_a_string(sql):
 IMPORT_ORDER = """
 import asyncio, importlib, sys
 from concurrent.futures import ThreadPoolExecutor
-from amends._database_writes import DatabaseWrites
+from amends._inference.database_writes import DatabaseWrites
 
 if sys.argv[1] == "early":
     import amends.http

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 
 from amends import Committed, CoordinatorUnavailableError, Credentials, SagaClient
-from amends._certificates import read_certificates
+from amends._shared.tls.certificates import read_certificates
 from amends.errors import CredentialsError
 from amends.participant import Announcer
 from amends_coordinator.calls.tls import SecretError, Secrets

@@ -5,7 +5,7 @@ import json
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileOptions
 
-from amends._barrier.terms import matches
+from amends._storage.barrier.terms import matches
 from amends.v1.saga_definition_pb2 import Condition
 from amends_coordinator.definitions.bindings.flow import response_test
 from amends_coordinator.definitions.bindings.rejections import condition_header

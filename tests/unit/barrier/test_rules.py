@@ -5,9 +5,9 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from amends._barrier.claims import MUST_COMMIT, Claim, GuardedCall, verdict_of
-from amends._barrier.rules import RULES, Query, RowState, Rule, is_recorded, lookup_of, rule_for
-from amends._barrier.store import Row
+from amends._storage.barrier.claims import MUST_COMMIT, Claim, GuardedCall, verdict_of
+from amends._storage.barrier.rules import RULES, Query, RowState, Rule, is_recorded, lookup_of, rule_for
+from amends._storage.barrier.store import Row
 from amends.participant._guards import Answer
 from amends.participant._wire import Refusal
 from amends.participant.context import Direction, ServedCall, StepContext, StepKind

@@ -7,8 +7,8 @@ import re
 import pytest
 from rich.text import Text
 
-from amends._formats import micros
-from amends._timeline import timeline
+from amends._operator.timeline import timeline
+from amends._shared.formats import micros
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, Glyphs, draw
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,

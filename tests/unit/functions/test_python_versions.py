@@ -8,7 +8,7 @@ from pydantic import BaseModel, Field, field_validator, model_validator
 
 from amends import UnreadablePayloadError
 from amends._definition.payloads import Reading, from_message, message_class, to_message
-from amends._payload_marks import marks_of
+from amends._shared.payloads.marks import marks_of
 
 LIMITS = {"EUR": 500}
 

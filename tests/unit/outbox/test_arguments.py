@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from sqlalchemy import Engine, create_engine, create_mock_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from amends._outbox.options import delay_s, outage_delay_s, should_warn
+from amends._storage.outbox.options import delay_s, outage_delay_s, should_warn
 from amends.outbox import PAYLOAD_LIMIT_BYTES, MemoryPublisher, OutboxUseError, Relay, RelayOptions, publish
 
 SECOND = timedelta(seconds=1)

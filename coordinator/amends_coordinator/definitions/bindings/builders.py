@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 
 from google.protobuf.message import DecodeError, EncodeError, Message
 
-from amends._payload_marks import add_marks
-from amends._payload_reading import UnreadableFieldError, is_python_field, read_path
-from amends._payload_rules import field_name, form_of
+from amends._shared.payloads.marks import add_marks
+from amends._shared.payloads.reading import UnreadableFieldError, is_python_field, read_path
+from amends._shared.payloads.rules import field_name, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.core.model.ids import StepName

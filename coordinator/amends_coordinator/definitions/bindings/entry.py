@@ -9,8 +9,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from amends._payload_reading import read_path
-from amends._payload_rules import DATACLASS, class_rules, field_name, field_rule, form_of, is_repeated, value_field
+from amends._shared.payloads.reading import read_path
+from amends._shared.payloads.rules import (
+    DATACLASS,
+    class_rules,
+    field_name,
+    field_rule,
+    form_of,
+    is_repeated,
+    value_field,
+)
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.flow import as_binding

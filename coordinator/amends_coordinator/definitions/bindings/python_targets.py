@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
-from amends._payload_json import write_json
-from amends._payload_marks import add_marks, attach, implied_marks, marks_of, python_messages
-from amends._payload_reading import UnreadableFieldError, has_value, read_path
-from amends._payload_rules import BOX, UNION, field_name, field_rule, form_of, is_repeated, value_field
+from amends._shared.payloads.json import write_json
+from amends._shared.payloads.marks import add_marks, attach, implied_marks, marks_of, python_messages
+from amends._shared.payloads.reading import UnreadableFieldError, has_value, read_path
+from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, form_of, is_repeated, value_field
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks

@@ -6,9 +6,9 @@ from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from amends._payload_marks import has_undeclared_field, marks_of, set_marks, values_of
-from amends._payload_reading import has_value
-from amends._payload_rules import (
+from amends._shared.payloads.marks import has_undeclared_field, marks_of, set_marks, values_of
+from amends._shared.payloads.reading import has_value
+from amends._shared.payloads.rules import (
     DATACLASS,
     MODEL,
     UNION,

@@ -13,8 +13,8 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from pydantic_core import SchemaError, SchemaValidator, ValidationError
 
-from amends._payload_json import read_json
-from amends._payload_rules import FORMATS, parsed
+from amends._shared.payloads.json import read_json
+from amends._shared.payloads.rules import FORMATS, parsed
 from amends.v1.annotations_pb2 import PayloadValue
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from amends._payload_marks import detach
-from amends._payload_rules import class_rules, is_repeated, value_field
+from amends._shared.payloads.marks import detach
+from amends._shared.payloads.rules import class_rules, is_repeated, value_field
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

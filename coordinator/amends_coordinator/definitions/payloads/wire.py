@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from amends._payload_marks import (
+from amends._shared.payloads.marks import (
     HEADER,
     HEADER_LIMIT_BYTES,
     detach,
@@ -17,8 +17,8 @@ from amends._payload_marks import (
     set_marks,
     split_accepted_request,
 )
-from amends._payload_reading import has_value
-from amends._payload_rules import field_rule
+from amends._shared.payloads.reading import has_value
+from amends._shared.payloads.rules import field_rule
 from amends.v1.payload_marks_pb2 import MarksTable, PayloadMarks
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from amends._payload_rules import pointless_test
+from amends._shared.payloads.rules import pointless_test
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.bindings.sources import source_shape

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, EncodeError
 
-from amends._payload_marks import attach, marks_of
-from amends._payload_reading import has_value
-from amends._payload_rules import field_name, field_rule, form_of, is_repeated
+from amends._shared.payloads.marks import attach, marks_of
+from amends._shared.payloads.reading import has_value
+from amends._shared.payloads.rules import field_name, field_rule, form_of, is_repeated
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding, takes_json

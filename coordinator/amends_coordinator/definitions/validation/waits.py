@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._payload_rules import is_repeated
-from amends._waits import NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
+from amends._shared.payloads.rules import is_repeated
+from amends._shared.waits import NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.python_targets import is_python_target, takes_none
 from amends_coordinator.definitions.bindings.targets import Target

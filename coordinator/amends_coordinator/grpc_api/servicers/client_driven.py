@@ -11,8 +11,8 @@ from cachetools import LRUCache
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from msgspec.structs import replace
 
-from amends._batching import DescriptorSet
-from amends._threads import to_thread
+from amends._shared.batching import DescriptorSet
+from amends._shared.threads import to_thread
 from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.duration_pb2 import Duration
 
-from amends._metadata import SAGA_ID
+from amends._shared.metadata import SAGA_ID
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from amends._threads import to_thread
+from amends._shared.threads import to_thread
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.audit import audit_entry
 from amends_coordinator.auth.caller import current_caller

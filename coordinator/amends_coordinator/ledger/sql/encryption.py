@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from amends._inputs import as_utf8, expand_home
+from amends._shared.inputs import as_utf8, expand_home
 from amends_coordinator.ports.ledger import LedgerError
 
 if TYPE_CHECKING:

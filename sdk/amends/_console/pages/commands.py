@@ -7,13 +7,13 @@ from google.protobuf.message_factory import GetMessageClass
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from amends._bulk import RESOLVE_TIMEOUT_S
 from amends._console.forms import ACTOR, confirm
 from amends._console.visit import Visit
+from amends._operator.bulk import RESOLVE_TIMEOUT_S
 from amends._operator.filters import read_enum
 from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload, pack_response, pool_of
-from amends._waits import answer_fields
+from amends._shared.waits import answer_fields
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
 from amends.v1.saga_pb2 import DeadLetter, Resolution
 from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest

@@ -7,13 +7,13 @@ import secrets
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from amends._bulk import DEFAULT_RATE_PER_S, BulkRun, Command, OutdatedCoordinatorError
 from amends._console.forms import ACTOR, confirm
 from amends._console.jobs import Job
 from amends._console.visit import Visit
-from amends._letter_groups import by_cause
+from amends._operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, OutdatedCoordinatorError
 from amends._operator.errors import CommandError
 from amends._operator.filters import complete_method, letter_filters, read_enum
+from amends._operator.letter_groups import by_cause
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
 from amends.v1.saga_pb2 import Resolution
 

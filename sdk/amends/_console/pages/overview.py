@@ -12,8 +12,8 @@ from starlette.responses import Response
 from amends._console.pages.holds import active_holds
 from amends._console.pages.registry import offline_participants
 from amends._console.visit import Visit
-from amends._letter_groups import by_cause
 from amends._operator.errors import CommandError
+from amends._operator.letter_groups import by_cause
 from amends.v1.operator_service_pb2 import GetSagaStatisticsRequest, ListDeadLettersRequest
 from amends.v1.saga_service_pb2 import ListSagasRequest
 

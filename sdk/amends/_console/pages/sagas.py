@@ -16,13 +16,13 @@ from amends._console.graph import layout
 from amends._console.pages.holds import active_holds, covers
 from amends._console.pages.registry import offline_participants
 from amends._console.visit import Visit
-from amends._formats import some_of, trace_id_of
-from amends._inputs import clean
 from amends._operator.errors import CommandError
 from amends._operator.filters import saga_filters
 from amends._operator.payloads import SagaEncoder
-from amends._summary import Summary, excerpt, selected_steps, summarize
-from amends._timeline import Timeline, timeline
+from amends._operator.summary import Summary, excerpt, selected_steps, summarize
+from amends._operator.timeline import Timeline, timeline
+from amends._shared.formats import some_of, trace_id_of
+from amends._shared.inputs import clean
 from amends.errors import CoordinatorError, InvalidRequestError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
 from amends.v1.saga_definition_pb2 import SagaDefinition

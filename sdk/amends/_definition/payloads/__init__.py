@@ -9,8 +9,8 @@ number is therefore a hash of its name and type, not its position:
 
 The check needs no record of earlier versions, so it also holds between a client and a participant that differ.
 
-The derived descriptors carry each field's default, format and constraints (`amends._payload_rules`), and each value
-carries marks (`amends._payload_marks`). With both, the coordinator reads a field as Python would.
+The derived descriptors carry each field's default, format and constraints (`_shared.payloads.rules`), and each value
+carries marks (`_shared.payloads.marks`). With both, the coordinator reads a field as Python would.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ from functools import cached_property
 from types import FunctionType, MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 
-from amends._definition.payloads.code_analysis import Effects, effects_of, is_application_class, may_read
 from amends._definition.payloads.validator_errors import without_values
-from amends._payload_rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
+from amends._inference.code_analysis import Effects, effects_of, is_application_class, may_read
+from amends._shared.payloads.rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField, PayloadForm
 

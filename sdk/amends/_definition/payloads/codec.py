@@ -16,10 +16,10 @@ from google.protobuf.message import DecodeError, Message
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads.classes import CHANGES, Declared, PayloadClass, Values
-from amends._definition.payloads.code_analysis import digest_of, is_application_class
 from amends._definition.payloads.value_types import attributes_in, attributes_text
-from amends._payload_marks import add_marks, has_undeclared_field, marks_of
-from amends._payload_rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence, holds_marked
+from amends._inference.code_analysis import digest_of, is_application_class
+from amends._shared.payloads.marks import add_marks, has_undeclared_field, marks_of
+from amends._shared.payloads.rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence, holds_marked
 from amends.errors import UnreadablePayloadError, WrongMessageError
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks

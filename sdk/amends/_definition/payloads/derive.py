@@ -19,11 +19,11 @@ from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads.classes import CHANGES, CHECKS, Box, Choice, Dataclass, FixedTuple
-from amends._definition.payloads.code_analysis import is_constant, reads_configuration
 from amends._definition.payloads.codec import SETS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON, SUPPORTED, ValueType, value_type
 from amends._definition.proto_files import camel_case, new_file, register
-from amends._payload_rules import DATACLASS, UNION
+from amends._inference.code_analysis import is_constant, reads_configuration
+from amends._shared.payloads.rules import DATACLASS, UNION
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue

@@ -18,8 +18,8 @@ from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Value
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from amends._payload_json import read_json, write_json
-from amends._payload_rules import parsed
+from amends._shared.payloads.json import read_json, write_json
+from amends._shared.payloads.rules import parsed
 from amends.v1.annotations_pb2 import PayloadValue
 
 if TYPE_CHECKING:

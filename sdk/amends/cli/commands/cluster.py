@@ -9,8 +9,8 @@ import typer
 from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
-from amends._formats import cut, instant
 from amends._operator.connection import MAX_PAGE_SIZE
+from amends._shared.formats import cut, instant
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
 from amends.cli.options import command_group
 from amends.cli.render.show import QUIET, columns, print_lines

@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from amends._channel import check_target
+from amends._connection.channel import check_target
 from amends._console.config import DEFAULT_PORT, Config
-from amends._inputs import variable
 from amends._operator.errors import CommandError
+from amends._shared.inputs import variable
 from amends.cli.connection import DEFAULT_COORDINATOR, SET_ADDRESS, Coordinator, credential_options
 from amends.cli.options import TRACE_URL, TraceUrl, trimmed
 from amends.errors import CredentialsError, InvalidAddressError

@@ -11,13 +11,20 @@ from google.protobuf.any_pb2 import Any
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.text import Text
 
-from amends._bulk import DEFAULT_RATE_PER_S, RESOLVE_TIMEOUT_S, BulkProgress, BulkRun, Command, OutdatedCoordinatorError
-from amends._formats import LONGEST_NAME, cut, enum_word, escape, instant, some_of
-from amends._inputs import clean
-from amends._letter_groups import by_cause
+from amends._operator.bulk import (
+    DEFAULT_RATE_PER_S,
+    RESOLVE_TIMEOUT_S,
+    BulkProgress,
+    BulkRun,
+    Command,
+    OutdatedCoordinatorError,
+)
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.filters import as_filter, complete_method, read_enum
+from amends._operator.letter_groups import by_cause
 from amends._operator.payloads import pack_response, read_payload
+from amends._shared.formats import LONGEST_NAME, cut, enum_word, escape, instant, some_of
+from amends._shared.inputs import clean
 from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, trimmed, with_letter_filters
 from amends.cli.render.show import BAD, QUIET, columns, console, print_lines, saga_state

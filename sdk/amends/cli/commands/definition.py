@@ -12,10 +12,10 @@ import typer
 from google.protobuf.json_format import MessageToDict
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, instant
 from amends._operator.connection import Connection
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json, pool_of
+from amends._shared.formats import LONGEST_NAME, cut, instant
 from amends.cli.commands.check import Targets, checked, checked_definition
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import candidates

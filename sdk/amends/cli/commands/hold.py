@@ -9,9 +9,9 @@ import typer
 from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
-from amends._formats import cut, enum_word, instant
 from amends._operator.errors import CommandError
 from amends._operator.filters import read_enum
+from amends._shared.formats import cut, enum_word, instant
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import Reason, command_group, login_name, trimmed
 from amends.cli.render.show import columns, print_lines

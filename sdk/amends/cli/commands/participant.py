@@ -11,10 +11,10 @@ import typer
 from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, instant
-from amends._inputs import clean
 from amends._operator.connection import MAX_PAGE_SIZE
 from amends._operator.filters import read_headers
+from amends._shared.formats import LONGEST_NAME, cut, instant
+from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Includes, described_types
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import command_group, trimmed, user_path

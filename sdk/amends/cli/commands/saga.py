@@ -8,10 +8,10 @@ from typing import Annotated
 import typer
 
 from amends._client.handle import wait_for_outcome
-from amends._formats import cut
 from amends._operator.errors import CommandError
 from amends._operator.filters import read_headers, read_labels
 from amends._operator.payloads import SagaEncoder, pack_payload, read_payload
+from amends._shared.formats import cut
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import (

@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from amends._formats import escape
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.filters import read_duration
+from amends._shared.formats import escape
 from amends.cli.commands.node import coordinator_extra
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call
 from amends.cli.options import command_group, trimmed, user_path

@@ -19,8 +19,8 @@ from operator import itemgetter
 from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, cut_middle, duration, instant
-from amends._timeline import Kind, Lane, Mark, NodeChange, Span, Timeline
+from amends._operator.timeline import Kind, Lane, Mark, NodeChange, Span, Timeline
+from amends._shared.formats import LONGEST_NAME, cut, cut_middle, duration, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, OUTCOME_STYLES, QUIET
 
 MIN_AXIS_COLUMNS = 20

@@ -11,7 +11,7 @@ from typing import Any as Json
 from rich.console import Console
 from rich.text import Text
 
-from amends._formats import cut
+from amends._shared.formats import cut
 from amends.cli.render.show import BACKWARD, BAD, GOOD, QUIET
 
 if TYPE_CHECKING:

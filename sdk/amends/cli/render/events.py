@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, duration
+from amends._shared.formats import LONGEST_NAME, cut, duration
 from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, OUTCOME_STYLES, QUIET, STATE_STYLES, console
 
 if TYPE_CHECKING:

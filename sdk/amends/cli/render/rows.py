@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from rich.console import Console
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, cut_middle, instant
+from amends._shared.formats import LONGEST_NAME, cut, cut_middle, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, QUIET, age, columns, saga_state, state_text
 from amends.v1.saga_pb2 import Saga
 

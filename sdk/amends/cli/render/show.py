@@ -15,9 +15,9 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends._formats import LONGEST_NAME, cut, duration, enum_word, escape, instant, micros, some_of, trace_id_of
-from amends._summary import Fold, Summary, summarize
-from amends._timeline import intent_state, split_attempts
+from amends._operator.summary import Fold, Summary, summarize
+from amends._operator.timeline import intent_state, split_attempts
+from amends._shared.formats import LONGEST_NAME, cut, duration, enum_word, escape, instant, micros, some_of, trace_id_of
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga
 
 # Piped output is not wrapped, so that grep finds whole lines.

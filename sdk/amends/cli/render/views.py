@@ -13,9 +13,9 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, enum_word, instant, micros
-from amends._summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
-from amends._timeline import MAX_LANES, intent_state, timeline
+from amends._operator.summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
+from amends._operator.timeline import MAX_LANES, intent_state, timeline
+from amends._shared.formats import LONGEST_NAME, cut, enum_word, instant, micros
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
 from amends.cli.render.show import (

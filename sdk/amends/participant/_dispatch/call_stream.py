@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias
 import grpc
 from google.protobuf.message import DecodeError
 
-from amends._batching import CALL_STREAM_HEADER, CAPACITY, FRAME_BYTES, STATUS_CODES, ServerStream
-from amends._tracing import outside_trace
+from amends._shared.batching import CALL_STREAM_HEADER, CAPACITY, FRAME_BYTES, STATUS_CODES, ServerStream
+from amends._shared.tracing import outside_trace
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
 from amends.participant import _wire as wire

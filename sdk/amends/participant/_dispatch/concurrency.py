@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Executor, Future
 from typing import Any, TypeVar
 
-from amends._threads import ThreadPool
+from amends._shared.threads import ThreadPool
 from amends.participant._dispatch import django_connections
 from amends.participant._wire import log
 from amends.participant.context import StepContext

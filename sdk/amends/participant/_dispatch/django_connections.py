@@ -21,7 +21,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from amends._database_writes import watch_django_connections
+from amends._inference.database_writes import watch_django_connections
 from amends.participant._wire import log
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
-from amends._tracing import exception_message, record_exception, wants_exception_details
+from amends._shared.tracing import exception_message, record_exception, wants_exception_details
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch.tracing import server_span

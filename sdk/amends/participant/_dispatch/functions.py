@@ -21,7 +21,7 @@ from amends._definition.functions import FunctionStep
 from amends._definition.methods import Call
 from amends._definition.payloads import Reading, codec_of, from_message, to_message
 from amends._definition.unused_calls import unused_calls
-from amends._payload_marks import (
+from amends._shared.payloads.marks import (
     HEADER,
     attach,
     has_undeclared_field,

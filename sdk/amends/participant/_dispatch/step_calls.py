@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 
-from amends._database_writes import EarlierAttempts
+from amends._inference.database_writes import EarlierAttempts
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch import django_connections

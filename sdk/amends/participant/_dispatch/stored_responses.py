@@ -25,10 +25,10 @@ from google.protobuf import descriptor_pool
 from amends._definition.descriptors import step_options
 from amends._definition.options import Guarantee
 from amends._definition.payloads import codec_of
-from amends._definition.payloads.code_analysis import may_use, may_use_through, reads_last_argument
-from amends._payload_marks import HEADER, attach, split_accepted_request, table_in_header
+from amends._inference.code_analysis import may_use, may_use_through, reads_last_argument
+from amends._inference.missing_responses import may_skip_on_none
+from amends._shared.payloads.marks import HEADER, attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
-from amends.participant._dispatch.missing_responses import may_skip_on_none
 from amends.participant._guards import Decided
 from amends.participant.context import ActionTarget, current_step
 from amends.participant.errors import NotDone, NotInStep, Rejected

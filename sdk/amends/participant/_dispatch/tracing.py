@@ -20,7 +20,7 @@ from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.trace import SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from amends._tracing import record_exception
+from amends._shared.tracing import record_exception
 from amends.participant._guards import Answer
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from amends._definition.saga import Saga
 from amends._definition.steps import Step, StepKind, ancestors_of
-from amends._waits import DEFAULT_SAGA_TIMEOUT
+from amends._shared.waits import DEFAULT_SAGA_TIMEOUT
 from amends.testing._matrix import catalogue, faults
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
 from amends.v1 import annotations_pb2

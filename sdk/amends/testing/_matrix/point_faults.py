@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._failure_points import listening
+from amends._shared.failure_points import listening
 from amends.participant.context import StepKind
 from amends.testing._matrix.faults import ACTION, Injector
 from amends.testing._runtime.in_process import ProcessDied
@@ -25,7 +25,7 @@ from amends_coordinator.rehearsal import Answer, Outcome
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Hashable, Sequence
 
-    from amends._failure_points import AfterEffect, Point
+    from amends._shared.failure_points import AfterEffect, Point
     from amends.testing._matrix.faults import Controls, Send
     from amends.testing._runtime.fault import CallSite
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from amends._started_work import CustomPool
+from amends._inference.started_work import CustomPool
 from amends.testing._runtime.external_work import waits_for_lock
 from amends.testing._runtime.stacks import thread_frames
 

@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar
 
-from amends._failure_points import is_interleaved
+from amends._shared.failure_points import is_interleaved
 from amends.participant.context import current_step
 from amends.participant.errors import NotInStep
 from amends.testing._runtime.schedules import Point

@@ -8,7 +8,7 @@ import threading
 import traceback
 from typing import TYPE_CHECKING, Any
 
-from amends._started_work import without_gc
+from amends._inference.started_work import without_gc
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -21,7 +21,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, cast
 from weakref import ref
 
-from amends._failure_points import reach
+from amends._shared.failure_points import reach
 from amends.testing._runtime.scheduler import IN_SDK, current_lane
 
 if TYPE_CHECKING:

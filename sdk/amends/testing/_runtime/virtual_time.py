@@ -23,7 +23,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
-from amends._threads import SharedPool
+from amends._shared.threads import SharedPool
 from amends.errors import AmendsError
 from amends.testing._runtime.blocked_loop import LoopWatch
 from amends.testing._runtime.daemon_pool import DaemonPool

@@ -31,7 +31,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from amends._threads import to_thread
+from amends._shared.threads import to_thread
 from amends_coordinator.ledger.sql.connection import Begin, DataRefusedError, LockWaitError, WriteConnection
 from amends_coordinator.ledger.sql.membership import lock_own_row
 from amends_coordinator.ledger.sql.write.batch import (

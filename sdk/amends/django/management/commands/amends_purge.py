@@ -7,9 +7,9 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from amends._barrier.errors import UndecidedError
-from amends._barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE
-from amends._inputs import clean
+from amends._shared.inputs import clean
+from amends._storage.barrier.errors import UndecidedError
+from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE
 from amends.django._blocks import purge
 from amends.errors import AmendsError
 from amends.participant.errors import TryLater

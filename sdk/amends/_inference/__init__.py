@@ -1,0 +1,1 @@
+"""Guesses what users' code does."""

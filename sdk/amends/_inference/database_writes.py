@@ -1,0 +1,441 @@
+"""Records what a handler or an effect writes through Django or SQLAlchemy.
+
+`amends.http` reports that a refused step did nothing, which is false after such a write. Nothing is watched until it is
+imported, and nothing here imports an ORM before the application has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import re
+import sys
+import threading
+import time
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
+from weakref import WeakKeyDictionary
+
+from amends._inference import started_work
+from amends.errors import AmendsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterable
+    from contextlib import AbstractContextManager
+
+    from django.db.backends.base.base import BaseDatabaseWrapper
+    from sqlalchemy import Connection
+    from sqlalchemy.engine import ExceptionContext
+
+T = TypeVar("T")
+
+STATEMENT_START = r"(?:\s|\(|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)*"
+_CHANGES = r"INSERT\s+INTO|(?<!FOR\s)(?<!KEY\s)UPDATE\s|DELETE\s+FROM|MERGE\s+INTO"
+_VERBS = "INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CREATE|ALTER|DROP|CALL|DO|EXEC|EXECUTE"
+WRITE = re.compile(rf"{STATEMENT_START}(?:(?:{_VERBS})\b|WITH\b.*\b(?:{_CHANGES}))", re.IGNORECASE | re.DOTALL)
+_OF_BARRIER = re.compile(r"\s*(?:INSERT INTO|UPDATE|DELETE FROM) \S*amends_barrier")
+_READ = re.compile(r"\bFROM\s(?!\S*amends_barrier|\S*forgotten_before)", re.IGNORECASE)
+_COMMIT = re.compile(rf"{STATEMENT_START}(?:COMMIT|END)\b", re.IGNORECASE)
+_SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\w+)")
+
+REMEMBERED_CALLS = 1024
+CLOSED_S = 60
+"""How long a reported refusal forbids late writes. A timer that the step started may serve the process for ever."""
+
+_Pending: TypeAlias = "tuple[BaseException | None, Callable[[], bool]]"
+"""The refusal that was known when some work began, and a test of whether that work goes on."""
+
+
+@dataclass(eq=False, slots=True)
+class _Write:
+    committed: bool = False
+
+    def commit(self) -> None:
+        self.committed = True
+
+
+class DatabaseWrites:
+    """The writes of one action or effect. Those before an HTTP request count, and those beside a refused one.
+
+    Code that has seen the latest refusal writes on purpose, as in `except HttpRejected`. Its writes do not count.
+
+    Args:
+        in_earlier_attempt: Whether an earlier attempt of this call may have committed writes. None if this process
+            has not seen every attempt.
+
+    Attributes:
+        has_queried: A statement has read or tried to change the application's rows.
+        may_have_missed: A request has ended after an import that came too late to watch every statement.
+    """
+
+    __slots__ = (
+        "_closed_until_s",
+        "_counted",
+        "_in_earlier_attempt",
+        "_is_recording",
+        "_owners",
+        "_refusal",
+        "_threads",
+        "_transactions",
+        "_watched_count",
+        "_writes",
+        "has_queried",
+        "may_have_missed",
+    )
+
+    def __init__(self, *, in_earlier_attempt: bool | None = False) -> None:
+        self._in_earlier_attempt = in_earlier_attempt
+        self._writes: list[_Write] = []
+        self._transactions: list[_Pending] = []
+        self._threads: list[_Pending] = []
+        self._counted, self._is_recording = 0, True
+        self._refusal: BaseException | None = None
+        self._owners: set[asyncio.Task[Any]] = set()
+        self._closed_until_s: float | None = None
+        self._watched_count: int | None = None
+        self.has_queried = self.may_have_missed = False
+
+    @contextmanager
+    def recording(self) -> Generator[None]:
+        """Record the writes of the block, and of its tasks, threads and calls in thread pools."""
+        _watch_loaded_orms()
+        self._watched_count = len(_watched)
+        self.add_owner()
+        outer = _recorders.get()
+        _recorders.set((*outer, self))
+        try:
+            yield
+        finally:
+            self._is_recording, self._owners = False, set()
+            _recorders.set(outer)  # A token would fail if the block ended in another task.
+
+    def add_owner(self) -> None:
+        """Do not wait for the current task after a refusal, because it waits for the request."""
+        if _watched and self._is_recording:
+            with suppress(RuntimeError):  # no loop
+                self._owners.update(filter(None, [asyncio.current_task()]))
+
+    def seen_refusal(self) -> BaseException | None:
+        """Return the latest refusal, if the calling code has seen it."""
+        seen = (_refusal_of_task.get(), sys.exception(), getattr(_handed_over, "refusal", None))
+        refusal = self._refusal
+        return refusal if refusal is not None and any(_holds(each, refusal) for each in seen) else None
+
+    def begin(self, may_commit: Callable[[], bool]) -> None:
+        """Announce a write, with a test of whether its statement or transaction is still open."""
+        seen = self.seen_refusal()
+        if self._is_recording:
+            self._transactions.append((seen, may_commit))  # first, so that a refusal sees this or this sees it
+        is_closed = self._closed_until_s is not None and time.monotonic() < self._closed_until_s
+        if is_closed and seen is None and not started_work.in_started_thread.get():
+            raise AmendsError(
+                "this task cannot write to the database, because its step was refused and reported that it did "
+                "nothing: await the write before or after send(), not beside it"
+            )
+
+    def forbid_late_writes(self, forbid: bool = True) -> None:
+        """Fail the writes of work that `has_running_work` cannot find, unless it has seen the refusal."""
+        self._closed_until_s = time.monotonic() + CLOSED_S if forbid and self._refusal is not None else None
+
+    def allow(self) -> None:
+        """Let the writes so far stay, unless an earlier refusal has counted them."""
+        if self._refusal is None:
+            self._counted = 0
+
+    def add_thread(self, is_running: Callable[[], bool]) -> None:
+        """Record a thread, or a call in a thread pool."""
+        if self._is_recording:
+            self._threads.append((self.seen_refusal(), is_running))
+
+    def add(self, write: _Write) -> None:
+        """Record a write, unless a task has outlived the block."""
+        if self._is_recording:
+            self._writes.append(write)
+            if self._refusal is not None and self.seen_refusal() is None:
+                self._counted = len(self._writes)
+
+    def count(self, refusal: BaseException | None = None) -> None:
+        """Count the writes so far, because a request of this task has ended."""
+        if refusal is not None:
+            self._refusal = refusal
+            _refusal_of_task.set(refusal)
+        self._counted = len(self._writes)
+        _watch_loaded_orms()
+        self.may_have_missed = self._watched_count is not None and self._watched_count < len(_watched)
+        if self._in_earlier_attempt is None and self.has_queried:
+            self._in_earlier_attempt = True  # As with `get_or_create`, the query may have found that attempt's row.
+
+    def _is_beside_refusal(self, pending: list[_Pending]) -> bool:
+        refusal = self._refusal
+        return refusal is not None and any(seen is not refusal and is_open() for seen, is_open in tuple(pending))
+
+    @property
+    def may_commit(self) -> bool:
+        """Whether a write before a refusal, or beside one, is in an open transaction."""
+        return self._is_beside_refusal(self._transactions)
+
+    @property
+    def has_running_work(self) -> bool:
+        """Whether a task or thread that has not seen the refusal may yet write."""
+        if self._refusal is None or not _watched:
+            return False
+        return self._is_beside_refusal(self._threads) or any(
+            self in context.get(_recorders, ()) and context.get(_refusal_of_task) is not self._refusal
+            for context in started_work.task_contexts(set(self._owners))
+        )
+
+    @property
+    def in_earlier_attempt(self) -> bool:
+        """Whether an earlier attempt of this call may have committed writes that this one skips."""
+        return bool(self._in_earlier_attempt)
+
+    @property
+    def is_clean(self) -> bool:
+        """Whether it is certain that no attempt so far has committed a write."""
+        is_running = any(is_running() for _, is_running in tuple(self._threads)) or self.has_running_work
+        is_complete = self._in_earlier_attempt is False and not self.may_have_missed
+        return is_complete and not is_running and not any(each.committed for each in self._writes)
+
+    @property
+    def executed(self) -> bool:
+        """Whether any write counts, even if its transaction is open or has rolled back."""
+        return self._counted > 0
+
+    @property
+    def committed(self) -> bool:
+        """Whether a write that counts has been committed."""
+        return self.executed and any(each.committed for each in self._writes[: self._counted])
+
+
+def _holds(error: BaseException | None, refusal: BaseException) -> bool:
+    """Return whether an exception is the refusal, was raised from it, or is a group that has it."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(_holds(each, refusal) for each in cast("BaseExceptionGroup[BaseException]", error).exceptions)
+    return error is not None and any(each is refusal for each in (error, error.__cause__, error.__context__))
+
+
+class EarlierAttempts:
+    """What one participant knows about the writes of its calls' earlier attempts. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._writing_methods: set[str] = set()
+        self._last_clean_attempt: dict[object, int] = {}
+
+    def recorder(self, method: str, key: object, attempt: int) -> DatabaseWrites:
+        """Return the recorder for an attempt."""
+        if attempt <= 1 or self._last_clean_attempt.get(key) == attempt - 1:
+            return DatabaseWrites()
+        return DatabaseWrites(in_earlier_attempt=method in self._writing_methods or None)
+
+    def remember(self, method: str, key: object, attempt: int, writes: DatabaseWrites) -> None:
+        """Keep the result of an attempt that has made an HTTP request."""
+        with self._lock:
+            self._last_clean_attempt.pop(key, None)
+            if writes.committed:
+                self._writing_methods.add(method)
+            elif writes.is_clean:
+                self._last_clean_attempt[key] = attempt
+                if len(self._last_clean_attempt) > REMEMBERED_CALLS:
+                    del self._last_clean_attempt[next(iter(self._last_clean_attempt))]
+
+
+_recorders: ContextVar[tuple[DatabaseWrites, ...]] = ContextVar("amends_database_writes", default=())
+_refusal_of_task: ContextVar[BaseException | None] = ContextVar("amends_refusal_of_task", default=None)
+_handed_over = threading.local()
+"""Holds the refusal that a thread's starter had seen. `asyncio.to_thread` would hide a context variable."""
+_lock = threading.Lock()
+_unwatched: dict[str, Callable[[], None]] = {}
+"""For each ORM's module, the function that starts to watch it."""
+_watched: list[str] = []
+_is_enabled = threading.Event()
+_uncommitted: WeakKeyDictionary[Connection, list[_Write | str]] = WeakKeyDictionary()
+"""The writes of each open SQLAlchemy transaction, and between them the names of its savepoints."""
+
+
+def enable() -> None:
+    """Watch each ORM that the application has imported, or imports later."""
+    if not _is_enabled.is_set():
+        _unwatched.update({"django.db": _watch_django, "sqlalchemy.event": _watch_sqlalchemy})
+        _is_enabled.set()
+        _watch_loaded_orms()
+
+
+def watch_django_connections(connections: Iterable[BaseDatabaseWrapper]) -> None:
+    """Watch this thread's connections, which may have been opened before `enable`."""
+    if _is_enabled.is_set():
+        for each in connections:
+            if _on_django_statement not in each.execute_wrappers:
+                # `execute_wrapper()` removes the last entry, and one of the application's may be installed now.
+                each.execute_wrappers.insert(0, _on_django_statement)
+
+
+def _watch_loaded_orms() -> None:
+    if any(module in sys.modules for module in tuple(_unwatched)):
+        with _lock:
+            for module in [each for each in _unwatched if each in sys.modules]:
+                if not _watched:
+                    started_work.follow_threads(_recorders.get, _follow_thread)
+                _unwatched[module]()
+                _watched.append(module)
+                del _unwatched[module]
+
+
+def _follow_thread(is_running: Callable[[], bool]) -> Callable[[], AbstractContextManager[None]]:
+    recorders = _recorders.get()
+    for each in recorders:
+        each.add_thread(is_running)
+    return partial(_in_thread, recorders, recorders[-1].seen_refusal())
+
+
+@contextmanager
+def _in_thread(recorders: tuple[DatabaseWrites, ...], refusal: BaseException | None) -> Generator[None]:
+    outer = getattr(_handed_over, "refusal", None)
+    token, _handed_over.refusal = _recorders.set(recorders), refusal
+    try:
+        yield
+    finally:
+        _recorders.reset(token)
+        _handed_over.refusal = outer
+
+
+def django_statement_text(sql: Any, connection: BaseDatabaseWrapper) -> str:
+    """Return the text of a statement, which psycopg also takes as bytes or as a `sql.Composed`."""
+    if isinstance(sql, bytes):
+        return sql.decode(errors="replace")
+    return str(sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql)
+
+
+def _statement_starts(text: str) -> list[int]:
+    """A semicolon in a literal counts too, which errs towards an unknown outcome."""
+    return [0, *(each.end() for each in re.finditer(r";(?!\s*$)", text))]
+
+
+def _is_write(text: str) -> bool:
+    return any(WRITE.match(text, start) for start in _statement_starts(text)) and not _OF_BARRIER.match(text)
+
+
+def _announce(text: str, may_commit: Callable[[], bool]) -> None:
+    """Call this before the statement runs, because an insert that fails may have met an earlier attempt's row."""
+    is_write = _is_write(text)
+    for each in _recorders.get():
+        each.has_queried = each.has_queried or is_write or bool(_READ.search(text) and not _OF_BARRIER.match(text))
+        if is_write:
+            each.begin(may_commit)
+
+
+def _record(text: str, cursor: Any) -> _Write | None:
+    """Record a statement that has run, if it changed any of the application's rows."""
+    if not _is_write(text):
+        return None
+    has_row_count = len(_statement_starts(text)) == 1 and text.lstrip()[:6].upper() in {"UPDATE", "DELETE"}
+    if has_row_count and cursor.rowcount == 0 and cursor.description is None:
+        return None  # With RETURNING, SQLite counts the rows only as they are fetched.
+    write = _Write()
+    for each in _recorders.get():
+        each.add(write)
+    return write
+
+
+def _watch_django() -> None:
+    from django.db.backends.base.base import BaseDatabaseWrapper
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(_on_django_connection)
+    # Django lists only this thread's connections. Those of views and of the async ORM may be open already.
+    found = (each for each in gc.get_objects() if issubclass(type(each), BaseDatabaseWrapper))
+    watch_django_connections(each for each in found if hasattr(each, "execute_wrappers"))
+
+
+def _on_django_connection(connection: BaseDatabaseWrapper, **_: Any) -> None:
+    watch_django_connections([connection])
+
+
+def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
+    if not _recorders.get():
+        return run(sql, params, many, context)
+    connection: BaseDatabaseWrapper = context["connection"]
+    text = django_statement_text(sql, connection)
+    is_running, hook = True, None
+    try:
+        _announce(text, lambda: is_running or hook in connection.run_on_commit)
+        result = run(sql, params, many, context)
+        if (write := _record(text, context["cursor"])) is None:
+            return result
+        if connection.in_atomic_block and connection.commit_on_exit:
+            connection.on_commit(write.commit)
+            # Django skips the hooks that follow one that raises, as one that sends a request may.
+            connection.run_on_commit.insert(0, hook := connection.run_on_commit.pop())
+        else:  # Autocommit, or a manual transaction, whose end Django does not report.
+            write.commit()
+        return result
+    finally:
+        is_running = False
+
+
+def _watch_sqlalchemy() -> None:
+    from sqlalchemy import Engine, event
+
+    event.listen(Engine, "before_cursor_execute", _before_sqlalchemy_statement)
+    event.listen(Engine, "after_cursor_execute", _on_sqlalchemy_statement)
+    event.listen(Engine, "handle_error", _on_sqlalchemy_error)
+    for name in ("commit", "commit_twophase"):
+        event.listen(Engine, name, _on_sqlalchemy_commit)
+    for name in ("rollback", "rollback_twophase"):
+        event.listen(Engine, name, _on_sqlalchemy_rollback)
+
+
+def _before_sqlalchemy_statement(connection: Connection, _cursor: Any, sql: str, *_: object) -> None:
+    if _recorders.get():
+        transaction = connection.get_transaction()
+        _announce(sql, lambda: transaction is not None and transaction.is_active)
+
+
+def _on_sqlalchemy_statement(connection: Connection, cursor: Any, sql: str, *_: object) -> None:
+    if not _recorders.get():
+        return
+    if savepoint := _SAVEPOINT.fullmatch(sql):
+        pending, name = _uncommitted.setdefault(connection, []), savepoint[2]
+        if not savepoint[1]:
+            pending.append(name)
+        elif name in pending:
+            del pending[len(pending) - pending[::-1].index(name) :]
+    elif (write := _record(sql, cursor)) is not None:
+        _uncommitted.setdefault(connection, []).append(write)
+    if connection in _uncommitted and _has_committed(connection, sql):
+        _on_sqlalchemy_commit(connection)
+
+
+def _on_sqlalchemy_error(context: ExceptionContext) -> None:
+    """A cancelled statement may go on in the driver's thread or on the server."""
+    connection, sql = context.connection, context.statement
+    is_cancelled = not isinstance(context.original_exception, Exception)
+    if is_cancelled and connection is not None and sql and _is_write(sql) and _has_committed(connection, sql):
+        for each in _recorders.get():
+            each.add(_Write(committed=True))
+
+
+def _has_committed(connection: Connection, sql: str) -> bool:
+    """Python's sqlite3 sends no BEGIN before a SAVEPOINT, so releasing that savepoint commits too."""
+    pooled = connection.connection
+    in_transaction: bool | None = getattr(pooled.driver_connection, "in_transaction", None)
+    if in_transaction is not None:
+        return not in_transaction
+    return (
+        getattr(pooled.dbapi_connection, "autocommit", None) is True
+        or connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT"
+        or any(_COMMIT.match(sql, start) for start in _statement_starts(sql))
+    )
+
+
+def _on_sqlalchemy_commit(connection: Connection, *_: object) -> None:
+    for write in _uncommitted.pop(connection, ()):
+        if isinstance(write, _Write):
+            write.commit()
+
+
+def _on_sqlalchemy_rollback(connection: Connection, *_: object) -> None:
+    _uncommitted.pop(connection, None)

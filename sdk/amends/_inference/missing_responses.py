@@ -1,0 +1,137 @@
+"""Reads a compensation's source to tell `if response is None: return` from an undo by key.
+
+Both return without opening a barrier, but only the first may leave work in place. The analysis collects the work that
+the function can do with None, and with a response, and compares the two.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from amends._inference.code_analysis import reads_last_argument
+
+_REPORTS = frozenset({"critical", "debug", "error", "exception", "inc", "info", "log", "print", "warn", "warning"})
+_KEYS = frozenset({"action_key", "action_key_uuid"})
+
+
+def may_skip_on_none(function: Callable[..., object], opens_barrier: Callable[[set[str]], bool]) -> bool:
+    """Return whether a compensation that got None and opened no barrier may have skipped work for that reason.
+
+    Args:
+        function: The compensation.
+        opens_barrier: Whether an expression of the function that has these names may open a barrier.
+    """
+    inner: Any = inspect.unwrap(function)
+    if (tree := _parse(inner)) is None:
+        return reads_last_argument(inner)
+    response = [*tree.args.posonlyargs, *tree.args.args][-1].arg
+    variables = {*inner.__code__.co_varnames, *inner.__code__.co_cellvars, "current_step"} - {response}
+    without, given = (_Work(response, is_none, opens_barrier) for is_none in (True, False))
+    without.follow(tree.body)
+    given.follow(tree.body)
+    instead = without.nodes - given.nodes
+    # Beside a barrier, other work than an undo by key is more likely bookkeeping before an early return.
+    has_other_way = any(isinstance(each, ast.Expr) for each in instead) or not variables.isdisjoint(_names(instead))
+    if has_other_way and not (opens_barrier(_names(ast.walk(tree))) and _KEYS.isdisjoint(_names(without.nodes))):
+        return False
+    return without.may_branch or bool(given.nodes - without.nodes) or response in _names(without.nodes)
+
+
+def _parse(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
+    try:
+        source = inspect.getsource(function)
+        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+    except (OSError, TypeError, SyntaxError):
+        return None
+    found = next((each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)), None)
+    return found if found is not None and found.name == function.__code__.co_name else None
+
+
+def _names(nodes: Iterable[ast.AST]) -> set[str]:
+    named = [each for each in nodes if isinstance(each, ast.Name | ast.Attribute)]
+    return {each.id if isinstance(each, ast.Name) else each.attr for each in named}
+
+
+class _Work:
+    """The call statements and names that can run, given whether the response is None. Logging is not work."""
+
+    def __init__(self, response: str, is_none: bool, opens_barrier: Callable[[set[str]], bool]) -> None:
+        self._response, self._is_none, self._opens_barrier = response, is_none, opens_barrier
+        self.nodes: set[ast.AST] = set()
+        self.may_branch = False  # A condition depends on the response and on something else.
+
+    def follow(self, statements: list[ast.stmt]) -> bool:
+        """Collect the work of a block. Return whether it always leaves the function."""
+        return any(self._add(each) for each in statements)
+
+    def _add(self, node: ast.AST) -> bool:
+        match node:
+            case ast.If(test, body, orelse):
+                return self._follow_if(test, body, orelse)
+            case ast.IfExp(test, body, orelse):
+                truth = self._test(test)
+                self._add_all([body, orelse] if truth is None else [body if truth else orelse])
+            case ast.BoolOp():
+                self._test(node, is_value=True)
+            case ast.With(items, body) | ast.AsyncWith(items, body):
+                if not self._opens_barrier(_names(each for item in items for each in ast.walk(item))):
+                    self._add_all(items)
+                    return self.follow(body)
+                self.nodes.add(node)  # It was not entered, so its body cannot have skipped anything.
+            case ast.Try(body, handlers, orelse, finalbody):
+                leaves = [self.follow(body + orelse), *(self.follow(each.body) for each in handlers)]
+                return self.follow(finalbody) or all(leaves)
+            case ast.Raise():
+                return True
+            case ast.Expr(ast.Call(called) | ast.Await(ast.Call(called))) if _names([called]) & _REPORTS:
+                pass
+            case _:
+                if isinstance(node, ast.Name | ast.Attribute) or (isinstance(node, ast.Expr) and _has_call(node)):
+                    self.nodes.add(node)
+                self._add_all(ast.iter_child_nodes(node))
+                return isinstance(node, ast.Return)
+        return False
+
+    def _follow_if(self, test: ast.expr, body: list[ast.stmt], orelse: list[ast.stmt]) -> bool:
+        if (truth := self._test(test)) is not None:
+            return self.follow(body if truth else orelse)
+        return self.follow(body) & self.follow(orelse)
+
+    def _add_all(self, nodes: Iterable[ast.AST]) -> None:
+        for each in nodes:
+            self._add(each)
+
+    def _test(self, node: ast.expr, *, is_value: bool = False) -> bool | None:
+        """Return a condition's value if the response decides it. Only a condition that calls something is work."""
+        match node:
+            case ast.Name(name) if name == self._response:
+                if is_value and not self._is_none:
+                    self.nodes.add(node)
+                return not self._is_none
+            case ast.Compare(ast.Name(name), [operator], [ast.Constant(None)]) if name == self._response:
+                return self._is_none == isinstance(operator, ast.Is | ast.Eq)
+            case ast.Call(ast.Name("isinstance"), [ast.Name(name), ast.Name() | ast.Attribute()]) if (
+                name == self._response
+            ):
+                return not self._is_none
+            case ast.UnaryOp(ast.Not(), operand):
+                return None if (truth := self._test(operand)) is None else not truth
+            case ast.BoolOp(operator, values):
+                decisive, is_known = isinstance(operator, ast.Or), True
+                for each in values:
+                    if (truth := self._test(each, is_value=is_value)) is decisive:
+                        return decisive
+                    is_known &= truth is not None
+                self.may_branch |= not is_known and self._response in _names(ast.walk(node))
+                return not decisive if is_known else None
+            case _:
+                if is_value or _has_call(node) or self._response in _names(ast.walk(node)):
+                    self._add(node)
+                return None
+
+
+def _has_call(node: ast.AST) -> bool:
+    return any(isinstance(each, ast.Call) for each in ast.walk(node))

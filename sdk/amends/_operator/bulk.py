@@ -1,0 +1,217 @@
+"""Retries or resolves many dead letters through the public API, for the CLI and the console.
+
+Each dead letter gets an ordinary command, with its own transaction and audit entry. The coordinator refuses a command
+for a closed dead letter, so a run can be cancelled, repeated or overlapped by another. A run lists its dead letters
+before it changes any, so it does not retry a call that parks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import Protocol, TypeAlias, TypeVar
+
+import grpc
+
+from amends import errors
+from amends._connection.channel import Backoff
+from amends._shared.formats import micros
+from amends.v1.operator_service_pb2 import (
+    DeadLetterGroup,
+    ListDeadLettersRequest,
+    ResolveDeadLetterRequest,
+    RetryDeadLetterRequest,
+)
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+
+DEFAULT_RATE_PER_S = 50.0
+CONCURRENCY = 32
+PAGE_SIZE = 1_000
+RESOLVE_TIMEOUT_S = 120.0  # the coordinator may call the participant's lookup first
+CONNECT_LIMIT_S = 3.0
+OUTAGE_LIMIT_S = 30.0
+ORDER_WAIT_S = 10.0
+"""How long a compensation waits for the retried compensation of a later step."""
+ORDER_POLL_S = 0.25
+CATCH_UP_S = 0.05
+"""A run makes up for this much lost time, which covers timer delays but allows no burst after a stall."""
+
+Command: TypeAlias = RetryDeadLetterRequest | ResolveDeadLetterRequest
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+
+_FATAL = (
+    errors.CoordinatorUnavailableError,
+    errors.NotACoordinatorError,
+    errors.PermissionDeniedError,
+    errors.UnauthenticatedError,
+)
+
+
+class OutdatedCoordinatorError(errors.AmendsError):
+    """The coordinator predates the filters, so a bulk command would change too many dead letters. Upgrade it."""
+
+
+class Caller(Protocol):
+    """A connection to the coordinator, such as a `Transport`."""
+
+    @property
+    def channel(self) -> grpc.aio.Channel: ...
+
+    async def call_once(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, *, timeout_s: float | None
+    ) -> Response:
+        """Make one attempt, and raise `CoordinatorError` if it fails. A timeout of None means the default."""
+        ...
+
+
+@dataclass(slots=True)
+class BulkProgress:
+    """The counts of a run. `skipped` dead letters were already closed. `refused` maps ids to errors."""
+
+    total: int = 0
+    applied: int = 0
+    skipped: int = 0
+    refused: dict[str, errors.CoordinatorError] = field(default_factory=dict[str, errors.CoordinatorError])
+
+    @property
+    def done(self) -> int:
+        return self.applied + self.skipped + len(self.refused)
+
+
+class BulkRun:
+    """One bulk command: call `select`, then `apply`. A dry run calls only `select`.
+
+    Args:
+        caller: The connection.
+        command: The request to send for each dead letter, without its `dead_letter_id`.
+        rate_per_s: The maximum number of commands per second.
+
+    Raises:
+        ValueError: The rate is not a positive number.
+    """
+
+    def __init__(self, caller: Caller, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
+        if not 0 < rate_per_s < math.inf:
+            raise ValueError(f"the rate must be a positive number, got {rate_per_s}")
+        self._caller = caller
+        self._operator = OperatorServiceStub(caller.channel)
+        self._command = command
+        self._interval_s = 1 / rate_per_s
+        self._next_s = 0.0
+        self._pacing = asyncio.Lock()
+        self._by_saga: dict[str, list[str]] = {}
+        self.progress = BulkProgress()
+
+    async def select(self, filters: ListDeadLettersRequest, *, until_us: int = 0) -> Sequence[DeadLetterGroup]:
+        """List the open dead letters that match, set `progress.total` and return their groups.
+
+        The run leaves out dead letters that were opened after the groups were counted, or after `until_us`.
+        """
+        request = deepcopy(filters)
+        request.closed_too, request.detailed_groups = False, True
+        request.page_size, request.page_token = PAGE_SIZE, ""
+        groups: list[DeadLetterGroup] = []
+        while True:
+            page = await self._call(self._operator.ListDeadLetters, request)
+            groups += page.groups
+            if any(_is_unfiltered(group, request) for group in page.groups):
+                raise OutdatedCoordinatorError("this coordinator ignores dead-letter filters; upgrade it first")
+            until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
+            letters = [each for each in page.dead_letters if not until_us or micros(each.open_time) <= until_us]
+            for letter in letters:
+                self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
+            self.progress.total += len(letters)
+            if not page.next_page_token:
+                return groups
+            request.page_token = page.next_page_token
+
+    async def apply(self, on_progress: Callable[[BulkProgress], None] = lambda _: None) -> BulkProgress:
+        """Send the command for each selected dead letter, oldest first. Cancel the task to stop.
+
+        Raises:
+            CoordinatorError: The coordinator stays unavailable, or rejects the credentials or the command's arguments.
+        """
+        self._next_s = asyncio.get_running_loop().time()
+        sagas = iter(self._by_saga.values())
+        try:
+            async with asyncio.TaskGroup() as workers:
+                for _ in range(CONCURRENCY):
+                    workers.create_task(self._work(sagas, on_progress), name="bulk command")
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+        return self.progress
+
+    async def _work(self, sagas: Iterator[list[str]], on_progress: Callable[[BulkProgress], None]) -> None:
+        for letter_ids in sagas:
+            await self._repair_saga(letter_ids)
+            on_progress(self.progress)
+
+    async def _repair_saga(self, letter_ids: list[str]) -> None:
+        """The coordinator accepts a compensation's retry only after those of later steps have finished."""
+        loop, wait_until_s = asyncio.get_running_loop(), -math.inf
+        while True:
+            blocked: dict[str, errors.CoordinatorError] = {}
+            for letter_id in letter_ids:
+                error = await self._send(letter_id)
+                if error is None:
+                    self.progress.applied += 1
+                elif error.reason == "DEAD_LETTER_CLOSED":
+                    self.progress.skipped += 1
+                else:
+                    (blocked if error.reason == "RETRY_OUT_OF_ORDER" else self.progress.refused)[letter_id] = error
+                    continue
+                wait_until_s = loop.time() + ORDER_WAIT_S
+            if not blocked or loop.time() >= wait_until_s:
+                self.progress.refused.update(blocked)
+                return
+            letter_ids = list(blocked)
+            await asyncio.sleep(ORDER_POLL_S)
+
+    async def _send(self, letter_id: str) -> errors.CoordinatorError | None:
+        """Send one command. Return an error that concerns only this dead letter, and raise any other."""
+        request = deepcopy(self._command)
+        request.dead_letter_id, request.omit_saga = letter_id, True
+        await self._pace()
+        try:
+            if isinstance(request, RetryDeadLetterRequest):
+                await self._call(self._operator.RetryDeadLetter, request)
+            else:
+                await self._call(self._operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S)
+        except errors.CoordinatorError as error:
+            if isinstance(error, _FATAL) or error.reason == "INVALID_REQUEST":
+                raise
+            return error
+        return None
+
+    async def _pace(self) -> None:
+        loop = asyncio.get_running_loop()
+        async with self._pacing:
+            await asyncio.sleep(self._next_s - loop.time())
+            self._next_s = max(self._next_s, loop.time() - CATCH_UP_S) + self._interval_s
+
+    async def _call(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float | None = None
+    ) -> Response:
+        """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong."""
+        loop, backoff = asyncio.get_running_loop(), Backoff()
+        end_s = loop.time() + (OUTAGE_LIMIT_S if self.progress.total else CONNECT_LIMIT_S)
+        while True:
+            try:
+                return await self._caller.call_once(rpc, request, timeout_s=timeout_s)
+            except errors.CoordinatorUnavailableError as error:
+                if loop.time() >= end_s:
+                    raise
+                await asyncio.sleep(backoff.next_s(error.retry_delay))
+
+
+def _is_unfiltered(group: DeadLetterGroup, request: ListDeadLettersRequest) -> bool:
+    """Return whether the group shows that an older coordinator ignored a field of the request."""
+    return (
+        not group.definition_name
+        or (request.without_method and bool(group.method))
+        or request.error_reason not in ("", group.error_reason)
+    )

@@ -1,0 +1,209 @@
+"""Chooses what the CLI and the console show of a large saga. Alike calls fold into one row, and failures stay visible.
+
+Calls are alike if they have the same direction, state and failure, and belong to one fan-out or call one method. Step
+names do not count, because a client may make them up.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from hashlib import blake2b
+from typing import TYPE_CHECKING, TypeVar
+
+from amends._shared.inputs import clean
+from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterable, Sequence
+
+    from amends.v1.saga_definition_pb2 import SagaDefinition
+
+WHOLE_INTENTS = 30
+"""A saga with at most this many intents has no folds."""
+WHOLE_GROUP = 8
+"""This many alike calls do not fold."""
+EXAMPLES = 3
+"""A fold of failed calls leaves this many out, to show them in full. Different error messages go first."""
+MAX_ROWS = 100
+"""If more rows remain, calls of different methods and `ErrorInfo` reasons fold together."""
+LETTERS_PER_CALL = 3
+
+_T = TypeVar("_T")
+_FAILED = frozenset({Intent.STATE_REJECTED, Intent.STATE_UNKNOWN, Intent.STATE_PARKED, Intent.STATE_FAILED})
+
+
+@dataclass(frozen=True, slots=True)
+class Fold:
+    """Alike calls, in ledger order.
+
+    Attributes:
+        id: Stays the same while the saga changes.
+        has_examples: Other calls of its kind are shown in full.
+    """
+
+    id: str
+    intents: tuple[Intent, ...]
+    has_examples: bool
+
+    @property
+    def name(self) -> str:
+        """A pattern such as "line.*" for the items of a fan-out, or else the first and the last step."""
+        first, last = self.intents[0].step, self.intents[-1].step
+        return f"{first.partition('.')[0]}.*" if "." in first else f"{first}..{last}"
+
+    @property
+    def method(self) -> str:
+        """The method of all calls, or "" if they have none or several."""
+        methods = {each.method for each in self.intents}
+        return methods.pop() if len(methods) == 1 else ""
+
+    @property
+    def size(self) -> str:
+        """The number of calls in words, such as "997 more items"."""
+        noun = "items" if "." in self.intents[0].step else "steps"
+        return f"{len(self.intents):,} {'more ' if self.has_examples else ''}{noun}"
+
+    @property
+    def retries(self) -> str:
+        """The retries in words, or "" if there were none."""
+        retried = sum(each.attempt_count > 1 for each in self.intents)
+        attempts = sum(each.attempt_count for each in self.intents)
+        return f"{retried:,} retried, {attempts:,} attempts in all" if retried else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The rows and dead letters to show.
+
+    Attributes:
+        expanded: The steps whose attempts are all shown.
+        other_letters: Counts of the dead letters that are left out, by whether they are open and by reason.
+    """
+
+    rows: tuple[Intent | Fold, ...]
+    letters: tuple[DeadLetter, ...]
+    expanded: frozenset[str] = frozenset()
+    other_letters: Counter[tuple[bool, int]] = field(default_factory=Counter[tuple[bool, int]])
+
+    @property
+    def intents(self) -> list[Intent]:
+        return [row for row in self.rows if isinstance(row, Intent)]
+
+    @property
+    def folds(self) -> list[Fold]:
+        return [row for row in self.rows if isinstance(row, Fold)]
+
+
+def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
+    """Summarize a saga. The steps that match a pattern in `expand` are shown in full; "*" matches all."""
+    expanded = selected_steps(saga, expand)
+    rows: list[Intent | Fold] = list(saga.intents)
+    if len(rows) > WHOLE_INTENTS:
+        rows = _folded(saga, expanded, detailed=True)
+    if sum(isinstance(row, Fold) or row.step not in expanded for row in rows) > MAX_ROWS:
+        rows = _folded(saga, expanded, detailed=False)
+    folded = {(each.step, each.direction) for row in rows if isinstance(row, Fold) for each in row.intents}
+    letters: list[DeadLetter] = []
+    newer, others = Counter[tuple[str, int]](), Counter[tuple[bool, int]]()
+    for letter in reversed(saga.dead_letters):
+        key, is_open = (letter.step, letter.direction), not letter.HasField("close_time")
+        newer[key] += 1
+        if (
+            letter.step in expanded
+            or _matches(letter.step, expand)
+            or (key not in folded and (is_open or newer[key] <= LETTERS_PER_CALL))
+        ):
+            letters.append(letter)
+        else:
+            others[is_open, letter.reason] += 1
+    return Summary(tuple(rows), tuple(reversed(letters)), expanded, others)
+
+
+def excerpt(saga: Saga, intents: Sequence[Intent]) -> Summary:
+    """Show only `intents`. Their attempts are all shown if they belong to one step."""
+    keys, steps = {(each.step, each.direction) for each in intents}, frozenset(each.step for each in intents)
+    letters = tuple(each for each in saga.dead_letters if (each.step, each.direction) in keys)
+    return Summary(tuple(intents), letters, steps if len(steps) == 1 else frozenset())
+
+
+def selected_steps(saga: Saga, patterns: Iterable[str]) -> frozenset[str]:
+    """Return the called steps that match a pattern, or lie in a range such as a fold's "first..last"."""
+    steps = list(dict.fromkeys(each.step for each in saga.intents))
+    found: set[str] = set()
+    for pattern in map(clean, patterns):
+        first, _, last = pattern.partition("..")
+        if first in steps and last in steps:
+            start, end = sorted((steps.index(first), steps.index(last)))
+            found.update(steps[start : end + 1])
+        found.update(each for each in steps if _matches(each, [pattern]))
+    return frozenset(found)
+
+
+def may_select(definition: SagaDefinition, pattern: str) -> bool:
+    """Return False if `selected_steps` can find nothing for the pattern in any saga of this definition."""
+    pattern, steps = clean(pattern), (*definition.steps, *definition.on_compensated)
+    if ".." in pattern:
+        return {end.partition(".")[0] for end in pattern.split("..", 1)} <= {step.name for step in steps}
+    # A fan-out's items are not known yet, so only the text before the first wildcard can rule them out.
+    literal = re.split(r"[*?\[]", pattern)[0]
+    prefixes = (f"{step.name}." for step in steps if step.HasField("for_each"))
+    return any(_matches(step.name, [pattern]) for step in steps) or any(
+        literal.startswith(each) or (literal != pattern and each.startswith(literal)) for each in prefixes
+    )
+
+
+def _matches(step: str, patterns: Iterable[str]) -> bool:
+    """Return whether a shell-style pattern matches the step, or the fan-out that it is an item of."""
+    return any(fnmatchcase(step, each) or step.partition(".")[0] == each for each in patterns)
+
+
+def has_failed(intent: Intent) -> bool:
+    """Return whether a call failed, or is being retried."""
+    return intent.state in _FAILED or (intent.state == Intent.STATE_PENDING and bool(intent.last_error))
+
+
+def letter_examples(letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+    """Choose a few dead letters to show, with as many different causes as possible."""
+    return _varied(letters, lambda each: (each.method, each.reason, each.last_status_code, each.error_reason))
+
+
+def _varied(items: Sequence[_T], kind_of: Callable[[_T], Hashable]) -> list[_T]:
+    """Choose `EXAMPLES` items: the first of each kind, then the second of each, and so on."""
+    seen, ranks = Counter[object](), list[tuple[int, int]]()
+    for index, kind in enumerate(map(kind_of, items)):
+        seen[kind] += 1
+        ranks.append((seen[kind], index))
+    return [items[index] for _, index in sorted(ranks)[:EXAMPLES]]
+
+
+def _wording(message: str) -> str:
+    """Remove the words that hold digits, which usually name an item."""
+    return " ".join(word for word in message.split() if not re.search(r"\d", word))
+
+
+def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Intent | Fold]:
+    blocked = {(each.step, each.direction) for each in saga.dead_letters if not each.HasField("close_time")}
+    groups = defaultdict[tuple[object, ...], list[int]](list)
+    intents, cause = list(saga.intents), saga.failure.step
+    for index, intent in enumerate(intents):
+        if intent.step in expanded or intent.step == cause:
+            continue
+        fan_out, is_item, _ = intent.step.partition(".")
+        failed = has_failed(intent) or (intent.step, intent.direction) in blocked
+        last = intent.attempts[-1] if failed and intent.attempts else Attempt()
+        error = last.status_code, last.error_reason if detailed else ""
+        family = fan_out if is_item else (intent.method if detailed else "",)
+        groups[failed, family, intent.direction, intent.state, error].append(index)
+    rows: dict[int, Intent | Fold] = dict(enumerate(intents))
+    for key, indexes in groups.items():
+        if len(indexes) > WHOLE_GROUP:
+            examples = _varied(indexes, lambda index: _wording(intents[index].last_error)) if key[0] else []
+            hidden = [index for index in indexes if index not in examples]
+            fold_id = blake2b(repr(key).encode(), digest_size=6).hexdigest()
+            rows[hidden[0]] = Fold(fold_id, tuple(intents[index] for index in hidden), has_examples=bool(key[0]))
+            for index in hidden[1:]:
+                del rows[index]
+    return list(rows.values())

@@ -1,0 +1,1 @@
+"""Loads and checks TLS files, and explains failed handshakes."""

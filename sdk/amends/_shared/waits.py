@@ -1,0 +1,211 @@
+"""Reasons about a definition's sleeps and waits before it runs. The SDK and the coordinator share these rules.
+
+A step's condition tells something about every saga in which that step runs. Two rules use these *facts*: which sleeps
+can occur on one path, and which ways a wait may have ended when a later step reads it.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from amends._shared.payloads.rules import class_rules, field_name, field_rule
+from amends.v1.annotations_pb2 import PayloadField
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+    from amends.v1 import saga_definition_pb2 as pb
+
+DEFAULT_SAGA_TIMEOUT = timedelta(hours=1)
+
+TIMED_OUT, NO_RESPONSE, RESPONDED = "(timed out)", "(no response)", "(responded)"
+"""The outcomes of a step. A wait for the first answer has the names of its answers instead of `RESPONDED`."""
+
+_MAX_PATHS = 32
+"""Bounds the search. Beyond this many paths to one step, the shortest ones count as if they had no conditions."""
+
+
+def answer_fields(message: Descriptor) -> list[FieldDescriptor]:
+    """Return the fields of which a signal for `wait_for_first` sets exactly one, or raise `ValueError`."""
+    if class_rules(message) is not None:
+        rules = {each: field_rule(each) or PayloadField() for each in message.fields}
+        answers = [each for each, rule in rules.items() if rule.nullable]
+        for each in answers:
+            if rules[each].default_kind and rules[each].default_kind != PayloadField.DEFAULT_NULL:
+                raise ValueError(f"the default of {field_name(each)} would count as an answer; make it None")
+    else:
+        # protoc puts each `optional` field in a oneof of its own, named after the field.
+        oneofs = [each for each in message.oneofs if len(each.fields) > 1 or not each.name.startswith(("_", "X_"))]
+        if len(oneofs) > 1:
+            raise ValueError(f"{message.name} has several oneofs; put the answers in one")
+        answers = list(oneofs[0].fields) if oneofs else [each for each in message.fields if each.has_presence]
+    if not answers:
+        raise ValueError(f"{message.name} has no answers; declare each as `name: Type | None = None`, or in a oneof")
+    return answers
+
+
+class Fact(NamedTuple):
+    """Says that a subject has one of `values` or, if `negated`, none of them.
+
+    A subject is a step ("" for the input) and what is tested there: "" for the step's outcome.
+    """
+
+    subject: tuple[str, str]
+    values: frozenset[str]
+    negated: bool = False
+
+
+Facts: TypeAlias = frozenset[Fact]
+_TRUE = frozenset({"true"})
+
+
+class _Path(NamedTuple):
+    duration_us: int
+    steps: tuple[str, ...]
+
+
+class Branches:
+    """What the conditions of a definition's steps imply. The steps must be valid and in dependency order.
+
+    `message_of` returns the type of a step's response, or that of the input for "".
+    """
+
+    def __init__(self, steps: Sequence[pb.Step], message_of: Callable[[str], Descriptor | None]) -> None:
+        self._steps = {step.name: step for step in steps}
+        self._message_of = message_of
+        self._facts: dict[str, Facts] = {}
+        for step in steps:
+            self._facts[step.name] = frozenset(self._implied(step.when) if step.HasField("when") else ())
+
+    def outcomes(self, step: str, reader: str) -> frozenset[str]:
+        """Return how a step may have ended when `reader` runs. The reader "" is the saga's output."""
+        source, own = self._steps[step], self._facts.get(reader, frozenset())
+        found = set(self._responses(step))
+        if source.signal.continue_on_timeout:
+            found.add(TIMED_OUT)
+        if source.best_effort or not self._facts[step] <= own:
+            found.add(NO_RESPONSE)
+        for fact in own:
+            if fact.subject == (step, ""):
+                found = found - fact.values if fact.negated else found & fact.values
+        return frozenset(found)
+
+    def overrun(self, timeout_us: int) -> tuple[str, str] | None:
+        """Return the first step that the saga's timeout would cut short, with the problem.
+
+        A path counts its sleeps, and the timeouts of the waits that continue on their timeout.
+        """
+        timers = {name: _timer_us(step) for name, step in self._steps.items() if _timer_us(step)}
+        if sum(timers.values()) < timeout_us:
+            return None
+        needs = {name: self._facts[name] | {Fact((name, ""), frozenset({TIMED_OUT}))} for name in timers}
+        paths: dict[str, dict[Facts, _Path]] = {}
+        for name, step in self._steps.items():
+            found: list[tuple[Facts, _Path]] = [(frozenset(), _Path(0, ()))]
+            found += (each for before in step.after for each in paths[before].items())
+            if (own := needs.pop(name, None)) is not None:
+                longer = [
+                    (facts | own, _Path(path.duration_us + timers[name], (*path.steps, name)))
+                    for facts, path in found
+                    if _can_hold(facts | own)
+                ]
+                if longer and (longest := max(path for _, path in longer)).duration_us >= timeout_us:
+                    return name, self._describe(longest, timeout_us)
+                found += longer
+            paths[name] = _longest(found, {fact.subject for facts in needs.values() for fact in facts})
+        return None
+
+    def _describe(self, path: _Path, timeout_us: int) -> str:
+        parts = (
+            f"the {'sleep' if self._steps[name].HasField('sleep') else 'timeout of'} {name}" for name in path.steps
+        )
+        return (
+            f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'}"
+            f" {timedelta(microseconds=path.duration_us)}, so the saga's timeout of"
+            f" {timedelta(microseconds=timeout_us)} would expire first; raise the saga's timeout (at most 30 days)"
+        )
+
+    def _responses(self, step: str) -> frozenset[str]:
+        message = self._message_of(step) if self._steps[step].signal.single_answer else None
+        return frozenset([RESPONDED] if message is None else [each.name for each in answer_fields(message)])
+
+    def _implied(self, condition: pb.Condition) -> Iterator[Fact]:
+        step, negated = condition.timed_out or condition.step_response.step, condition.negated
+        path = condition.step_response.path or condition.input
+        if step and not negated:  # Both a response and a timeout show that the step ran.
+            yield from self._facts[step]
+        if condition.timed_out or not path:
+            yield Fact((step, ""), frozenset({TIMED_OUT}) if condition.timed_out else self._responses(step), negated)
+            return
+        fields = self._fields(step, path)
+        test = "values" if condition.values else "present" if condition.present and _is_optional(fields) else "truth"
+        yield Fact((step, f"{test} of {path}"), frozenset(condition.values) or _TRUE, negated)
+        if step and not negated:
+            yield Fact((step, ""), self._responses(step))
+        if negated and test == "present":
+            yield from self._choice(step, fields, negated=True)
+        elif not negated and fields and not _matches_default(fields[-1], condition.values):
+            for depth in range(1, len(fields) + 1):
+                yield Fact((step, f"present of {'.'.join(each.name for each in fields[:depth])}"), _TRUE)
+                yield from self._choice(step, fields[:depth], negated=False)
+
+    def _choice(self, step: str, fields: Sequence[FieldDescriptor], *, negated: bool) -> Iterator[Fact]:
+        """Yield which answer, or which member of a oneof, is set."""
+        *parents, field = fields
+        if step and not parents and field.name in self._responses(step):
+            yield Fact((step, ""), frozenset({field.name}), negated)
+        elif field.containing_oneof is not None:
+            oneof = ".".join([*(each.name for each in parents), field.containing_oneof.name])
+            yield Fact((step, f"member of {oneof}"), frozenset({field.name}), negated)
+
+    def _fields(self, step: str, path: str) -> list[FieldDescriptor]:
+        message, found = self._message_of(step), list["FieldDescriptor"]()
+        for name in path.split("."):
+            if message is None or name not in message.fields_by_name:
+                return []
+            found.append(message.fields_by_name[name])
+            message = found[-1].message_type
+        return found
+
+
+def _timer_us(step: pb.Step) -> int:
+    return (step.signal.timeout if step.signal.continue_on_timeout else step.sleep).ToMicroseconds()
+
+
+def _is_optional(fields: Sequence[FieldDescriptor]) -> bool:
+    """Whether `is_set` tests a field's presence and not its truth."""
+    return bool(fields) and (fields[-1].has_presence if (rule := field_rule(fields[-1])) is None else rule.nullable)
+
+
+def _matches_default(field: FieldDescriptor, values: Sequence[str]) -> bool:
+    """A test of an unset protobuf field reads its default."""
+    if field_rule(field) is not None:
+        return False
+    if not values:
+        return field.type == field.TYPE_BOOL and field.default_value is True
+    enum = field.enum_type
+    return field.default_value in (values if enum is None else [enum.values_by_name[each].number for each in values])
+
+
+def _can_hold(facts: Facts) -> bool:
+    allowed: dict[tuple[str, str], frozenset[str]] = {}
+    for subject, values, negated in sorted(facts, key=lambda fact: fact.negated):
+        if not negated:
+            allowed[subject] = allowed.get(subject, values) & values
+        elif subject in allowed:
+            allowed[subject] -= values
+    return all(allowed.values())
+
+
+def _longest(paths: Iterable[tuple[Facts, _Path]], subjects: set[tuple[str, str]]) -> dict[Facts, _Path]:
+    """Keep the longest path for each set of facts about the `subjects` that later steps test."""
+    kept: dict[Facts, _Path] = {}
+    for facts, path in sorted(paths, key=lambda each: each[1], reverse=True):
+        relevant = frozenset(fact for fact in facts if fact.subject in subjects and len(kept) < _MAX_PATHS)
+        kept.setdefault(relevant, path)
+        if not relevant:
+            break  # Every shorter path allows no more than this one.
+    return kept

@@ -1,0 +1,328 @@
+"""Claims a call's barrier rows and turns the matching rule into a reply. The caller owns the transaction."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+import grpc
+
+from amends._shared.metadata import fit_metadata
+from amends._storage.barrier import terms
+from amends._storage.barrier.errors import BarrierUseError, UndecidedError
+from amends._storage.barrier.rules import Query, RowState, Rule, is_recorded, lookup_of, rule_for
+from amends.participant import _wire as wire
+from amends.participant._guards import Answer
+from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext, StoredAction, is_rejection
+from amends.participant.errors import Rejected, with_code
+
+if TYPE_CHECKING:
+    from amends._storage.barrier.store import Row, Store
+    from amends.participant._guards import Verdict
+
+NEVER_PURGED = timedelta(minutes=10)
+"""Younger steps skip the horizon check. A purge keeps at least an hour; the difference allows for clock skew."""
+
+MUST_COMMIT = frozenset({Rule.NOTHING, Rule.ABSENT, Rule.REFUSE_LATE})
+"""These rules promise that the action never runs, so their rows must be durable before the reply."""
+
+_REST_ON_ROW = frozenset({Rule.REPEAT, Rule.REFUSE, Rule.ABSENT, Rule.REFUSE_LATE})
+"""If one of these rules found an existing row, that row is the only proof of the reply."""
+
+
+@dataclass(frozen=True, slots=True)
+class GuardedCall:
+    """A call guarded by a barrier."""
+
+    step: StepContext
+    served: ServedCall
+
+    @property
+    def request_hash(self) -> bytes:
+        """Detects another request under the same key."""
+        return sha256(self.served.method.encode() + b"\0" + self.served.request).digest()
+
+    @property
+    def step_time(self) -> datetime:
+        """The time of the action's first attempt. Defaults to now if the caller omitted the header."""
+        return (self.step.step_time or datetime.now(UTC)).astimezone(UTC)
+
+    @property
+    def row_proves_outcome(self) -> bool:
+        """Whether this is an action that counts as not done if its row is missing or rejected."""
+        return is_recorded(self.step.direction, self.step.kind)
+
+    def reject(self, refusal: Rejected, *, sealed: bool) -> Verdict:
+        """Encode a rejection. The barrier, not the handler, decides whether it is sealed."""
+        copy = Rejected(refusal.message, reason=refusal.reason, sealed=sealed, metadata=refusal.metadata)
+        return wire.rejected(with_code(copy, refusal.code), participant=self.served.participant)
+
+    def records(self, refusal: Rejected) -> bool:
+        """Return whether a rejection is final. One with a code that the step does not count leaves the key open."""
+        return self.row_proves_outcome and is_rejection(self.step, refusal.code)
+
+    def own_row(self, state: RowState) -> dict[str, object]:
+        """Return the row for this call's key."""
+        return {
+            **self._row(self.step.key, self.step.direction, state),
+            "method": self.served.method,
+            "request_hash": self.request_hash,
+        }
+
+    def tombstone(self, state: RowState) -> dict[str, object]:
+        """Return a tombstone row for the action of this compensation or lookup."""
+        return {**self._row(self.action_key, Direction.ACTION, state), "method": ""}
+
+    @property
+    def action_key(self) -> str:
+        """The key that the action was called with."""
+        if self.step.action_key is None:
+            raise BarrierUseError(
+                f"this {self.step.direction} carries no amends-action-key header to identify its action"
+            )
+        return self.step.action_key
+
+    def _row(self, key: str, direction: Direction, state: RowState) -> dict[str, object]:
+        return {
+            "ledger": self.step.ledger,
+            "key": key,
+            "saga": self.step.saga_id,
+            "step": self.step.step,
+            "direction": direction.value,
+            "state": state.value,
+            "step_time": self.step_time,
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The rule that applies, and the existing row that selected it, if any."""
+
+    rule: Rule
+    row: Row | None
+
+
+def claim(store: Store, call: GuardedCall) -> Claim:
+    """Claim the call's rows at the start of a transaction. After `RUN`, the call's own row is `running`.
+
+    Raises:
+        UndecidedError: the key was used for another request, or its row may have been purged.
+    """
+    if call.step.direction is Direction.ACTION:
+        return _claim_replay(store, call) if terms.is_replay(call.step) else _claim_action(store, call)
+    if call.step.direction is Direction.COMPENSATION:
+        return _claim_compensation(store, call)
+    return _claim_lookup(store, call)
+
+
+def _claim_action(store: Store, call: GuardedCall) -> Claim:
+    """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
+    own = _claim_own(store, call, Query.ACTION)
+    if own.row is None or own.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
+        return own
+    if not terms.is_provisional(call.step, own.row):
+        return own
+    return Claim(Rule.RUN, None) if store.reopen(call.step.ledger, own.row) else Claim(Rule.WAIT, None)
+
+
+def _claim_replay(store: Store, call: GuardedCall) -> Claim:
+    """A replay never runs the block. It leaves a tombstone if the action has no row."""
+    own = _claim_own(store, call, Query.ACTION, RowState.NULL)
+    return replace(own, rule={Rule.RUN: Rule.REFUSE_LATE, Rule.RESUME: Rule.NO_RESULT}.get(own.rule, own.rule))
+
+
+def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
+    """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
+    step, own = call.step, _claim_own(store, call, Query.UNDO)
+    happened = terms.is_known_to_have_happened(step)
+    if own.rule is Rule.REPEAT and happened:  # an older barrier may have skipped the undo and stored that as done
+        action = store.read(step.ledger, call.action_key)
+        if action is not None and action.state in {RowState.NULL, RowState.REJECTED}:
+            return Claim(Rule.UNRECORDED, None)
+    if own.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
+        return own
+    action = store.claim_or_read(call.tombstone(RowState.NULL))
+    if action is None:
+        check_not_purged(store, call)  # again: a purge may have run since the first claim
+    rule = rule_for(Query.UNDONE_ACTION, action.state if action is not None else RowState.NEVER)
+    if action is not None and terms.was_declined(step, action):
+        rule = Rule.UNRECORDED if happened else Rule.NOTHING
+    elif rule is Rule.NOTHING and happened:
+        return _claim_unrecorded(store, call, RowState.NULL if action is None else action.state)
+    if rule is Rule.NOTHING:
+        done = {"state": RowState.DONE.value, "response": b""}
+        store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
+    return Claim(rule, action)
+
+
+def _claim_unrecorded(store: Store, call: GuardedCall, state: RowState) -> Claim:
+    """Undo an action that ran without this barrier, or refuse. `undone` tells that from a skipped compensation."""
+    if not terms.may_undo_unrecorded(call.step):
+        return Claim(Rule.UNRECORDED, None)
+    ledger, undone = call.step.ledger, {"state": RowState.UNDONE.value}
+    store.transition(ledger, call.action_key, was=state, values=undone)
+    return Claim(Rule.RUN, store.read(ledger, call.action_key))
+
+
+def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
+    """Insert a tombstone unless the action has a row. The lookup of a retriable step only reads."""
+    query = lookup_of(call.step.kind)
+    if query is Query.RETRIABLE_LOOKUP:
+        row = store.read(call.step.ledger, call.action_key)
+    else:
+        row = store.claim_or_read(call.tombstone(RowState.NULL))
+    if row is None:
+        check_not_purged(store, call)
+    return Claim(rule_for(query, row.state if row is not None else RowState.NEVER), row)
+
+
+def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, bool]:
+    """Return the stored response of a compensation's action, and whether it has not happened and never will.
+
+    Like the compensation's claim, this waits for a running action and blocks a late one. Commit before using it.
+    """
+    row = store.claim_or_read(call.tombstone(RowState.NULL))
+    if row is None or row.state is RowState.NULL:
+        check_not_purged(store, call)
+    if row is not None:
+        store.touch(call.step.ledger, row.key)
+    if row is None or row.state in {RowState.NULL, RowState.REJECTED} or terms.was_declined(call.step, row):
+        return None, not terms.is_known_to_have_happened(call.step)
+    return None if row.response is None else StoredAction(row.method, row.response), False
+
+
+def check_not_purged(store: Store, call: GuardedCall) -> None:
+    """Raise `UndecidedError` if a missing row may have been purged.
+
+    Call it after the claim, because a purge advances the horizon before it deletes.
+    """
+    if call.step_time > datetime.now(UTC) - NEVER_PURGED:
+        return
+    horizon = store.forgotten_before()
+    if horizon is not None and call.step_time < horizon:
+        raise UndecidedError(
+            f"step {call.step.step} of saga {call.step.saga_id} ({call.step_time.isoformat()}) is too old to know its "
+            f"outcome: barrier rows before {horizon.isoformat()} were purged; resolve it with `amends deadletter`"
+        )
+
+
+def _claim_own(store: Store, call: GuardedCall, query: Query, state: RowState = RowState.RUNNING) -> Claim:
+    row = store.claim_or_read(call.own_row(state))
+    if row is None:
+        check_not_purged(store, call)
+        return Claim(rule_for(query, RowState.NEVER), None)
+    if row.request_hash is not None and row.request_hash != call.request_hash:
+        raise UndecidedError(
+            f"key {call.step.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
+            "call did not run; if the ledger was recreated, use new saga ids"
+        )
+    return Claim(rule_for(query, row.state), row)
+
+
+def prepare_reply(store: Store, claimed: Claim, call: GuardedCall) -> tuple[Verdict | None, bool]:
+    """Return the claim's verdict, and whether to commit before it is sent. Touches a row that the verdict rests on."""
+    verdict, row = verdict_of(claimed, call), claimed.row
+    if row is not None and (claimed.rule in _REST_ON_ROW or is_lookup_of_undone(row, call)):
+        store.touch(call.step.ledger, row.key)
+        return verdict, True
+    return verdict, claimed.rule in MUST_COMMIT
+
+
+def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
+    """Return the reply for a claim, or None if the block must run. An effect handles `RESUME` before calling this."""
+    match claimed.rule:
+        case Rule.RUN:
+            return None
+        case Rule.REPEAT:
+            assert claimed.row is not None
+            return Answer(response=claimed.row.response or b"", abort_reason=claimed.row.abort_reason)
+        case Rule.NOTHING:
+            return Answer(response=b"")
+        case Rule.REFUSE:
+            assert claimed.row is not None
+            return call.reject(refusal_of(claimed.row), sealed=True)
+        case Rule.REFUSE_LATE | Rule.ABSENT | Rule.ABSENT_SO_FAR | Rule.NO_RESULT | Rule.UNRECORDED:
+            text, reason, code = _REFUSALS[claimed.rule]
+            refusal = Rejected(f"the action of step {call.step.step} {text}", reason=reason, code=code)
+            return call.reject(refusal, sealed=claimed.rule in MUST_COMMIT)
+        case Rule.RESUME if claimed.row is not None and is_lookup_of_undone(claimed.row, call):
+            return _undone_verdict(claimed.row, call)
+        case Rule.RESUME:
+            return wire.aborted(
+                f"step {call.step.step} of saga {call.step.saga_id} started an effect outside the database, and only "
+                f"its provider knows the outcome: use barrier.effect or amends.django.effect in the "
+                f"{call.step.direction}"
+            )
+        case Rule.WAIT:
+            return wire.aborted(
+                f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}); retry later"
+            )
+
+
+def is_lookup_of_undone(row: Row | None, call: GuardedCall) -> bool:
+    """Return whether a lookup found an action whose compensation has started."""
+    return call.step.direction is Direction.LOOKUP and row is not None and row.state is RowState.UNDONE
+
+
+def _undone_verdict(action: Row, call: GuardedCall) -> Verdict:
+    if action.response is not None:
+        return Answer(response=action.response, abort_reason=action.abort_reason)
+    return wire.aborted(
+        f"the compensation of step {call.step.step} of saga {call.step.saga_id} started before the action recorded "
+        "a result"
+    )
+
+
+def refusal_of(row: Row) -> Rejected:
+    """Return the rejection stored in a row."""
+    code = grpc.StatusCode[row.code or grpc.StatusCode.FAILED_PRECONDITION.name]
+    metadata: dict[str, str] = {}
+    with suppress(ValueError):  # another implementation of the barrier may leave plain text here
+        metadata = json.loads(row.abort_reason or b"{}")
+    return with_code(Rejected(row.message or "", reason=row.reason or "REJECTED", sealed=True, metadata=metadata), code)
+
+
+def storable(refusal: Rejected) -> Rejected:
+    """Truncate a rejection and replace characters that a database cannot store."""
+    cleaned = Rejected(
+        _clean(refusal.message, wire.TEXT_LIMIT_BYTES),
+        reason=_clean(refusal.reason, wire.REASON_LIMIT_BYTES),
+        sealed=True,
+        metadata=fit_metadata(refusal.metadata, wire.METADATA_LIMIT_BYTES),
+    )
+    return with_code(cleaned, refusal.code)
+
+
+def columns_of(refusal: Rejected) -> dict[str, object]:
+    """Return the column values that store a rejection."""
+    # The released table has no column for metadata. A rejection has no abort reason, so that column is free.
+    metadata = json.dumps(refusal.metadata).encode() if refusal.metadata else None
+    return {"abort_reason": metadata, "code": refusal.code.name, "message": refusal.message, "reason": refusal.reason}
+
+
+def _clean(text: str, limit_bytes: int) -> str:
+    return wire.cut_utf8(text.replace("\0", "\N{REPLACEMENT CHARACTER}"), limit_bytes).decode("utf-8")
+
+
+_REFUSALS = {
+    Rule.REFUSE_LATE: (
+        "came after its compensation or lookup and will never run",
+        "HANGING_ACTION",
+        grpc.StatusCode.FAILED_PRECONDITION,
+    ),
+    Rule.ABSENT: ("did not run and never will", "NEVER", grpc.StatusCode.NOT_FOUND),
+    Rule.ABSENT_SO_FAR: ("has not run yet", "NOT_YET", grpc.StatusCode.NOT_FOUND),
+    Rule.NO_RESULT: ("started an effect and has no result", "NO_RESULT", grpc.StatusCode.FAILED_PRECONDITION),
+    Rule.UNRECORDED: (
+        (
+            "happened, but this barrier has no record of its success, so nothing was undone: check the participant's "
+            "database, and undo the action manually if its effect remains"
+        ),
+        "ACTION_NOT_RECORDED",
+        grpc.StatusCode.FAILED_PRECONDITION,
+    ),
+}

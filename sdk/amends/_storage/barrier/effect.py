@@ -1,0 +1,170 @@
+"""Guards a side effect outside the participant's database, such as a call to a provider's API.
+
+No transaction is open while the block runs. One transaction records the start, and another records the result:
+
+* An action is `started`, then `done` or `rejected`. A later attempt that finds it `started` runs the block again with
+  the same key, which the provider deduplicates.
+* A compensation is `started` too, and marks the action `undone` in the same transaction. The action then never runs
+  again, and an attempt that is still running can no longer report success.
+* A lookup records what the provider reported: `done`, or `null` if the handler seals its `NOT_FOUND`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+import grpc
+from google.protobuf.message import Message
+
+from amends._storage.barrier import claims
+from amends._storage.barrier.errors import UndecidedError
+from amends._storage.barrier.guards import GuardedWork
+from amends._storage.barrier.rules import RowState, Rule
+from amends._storage.barrier.store import Row, Store, Values
+from amends.participant import _wire as wire
+from amends.participant._guards import Answer, Verdict
+from amends.participant.context import ActionTarget, Direction, StepKind, StoredAction
+from amends.participant.errors import Rejected
+
+
+class EffectState(StrEnum):
+    """What a compensation or lookup knows about its action. If the action never started, their blocks do not run."""
+
+    STARTED = "started"
+    """The outcome is unknown. Query the provider with the action's key."""
+    DONE = "done"
+    """The action succeeded, and its response is stored."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Effect:
+    """The value of an `effect` block.
+
+    Attributes:
+        key: The call's idempotency key, the same on every attempt. Pass it or `key_uuid` to the provider.
+        key_uuid: `key` as a UUID.
+        action_key: The action's key, with which a compensation or lookup queries the provider. In an action, `key`.
+        action_key_uuid: `action_key` as a UUID.
+        started_before: Whether an earlier attempt entered this block.
+        action: What is known about the action; None in the action itself. `STARTED` if this barrier has no row.
+        action_response: In a compensation, the action's response if it is `DONE`.
+    """
+
+    key: str
+    key_uuid: str
+    action_key: str
+    action_key_uuid: str
+    started_before: bool
+    action: EffectState | None
+    action_response: Message | None
+
+
+class GuardedEffect(GuardedWork):
+    """Records the start of an effect on entry, and its result after the handler."""
+
+    _started_before = False
+    _action: EffectState | None = None
+
+    def describe(self) -> Effect:
+        """Return the value of the block."""
+        step = self.call.step
+        return Effect(
+            key=step.key,
+            key_uuid=step.key_uuid,
+            action_key=step.action_key or step.key,
+            action_key_uuid=step.action_key_uuid or step.key_uuid,
+            started_before=self._started_before,
+            action=self._action,
+            action_response=step.action_response,
+        )
+
+    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
+        step, claim = self.call.step, claims.claim(store, self.call)
+        if claim.rule not in {Rule.RUN, Rule.RESUME} or claims.is_lookup_of_undone(claim.row, self.call):
+            return claims.prepare_reply(store, claim, self.call)
+        self._started_before = claim.row is not None and claim.row.key == self._key
+        if not self._started_before:
+            started = {"state": RowState.STARTED.value}
+            store.transition(step.ledger, step.key, was=RowState.RUNNING, values=started)
+        if step.direction is not Direction.ACTION:
+            self._action = EffectState.STARTED
+        elif self._started_before and not store.mark_resumed(step.ledger, step.key):
+            raise self._changed(step.key)
+        if step.direction is Direction.COMPENSATION and step.action_target is ActionTarget.SAME:
+            # A resumed compensation found its own row, not the action's.
+            row = store.read(step.ledger, self.call.action_key) if self._started_before else claim.row
+            self._mark_undone(store, row)
+        return None, True  # the commit also returns the connection to the pool
+
+    def finish(self, store: Store, response: bytes, abort_reason: bytes | None) -> Verdict:
+        self._check_block_completed()
+        done = {"state": RowState.DONE.value, "response": response, "abort_reason": abort_reason, "message": None}
+        if not store.transition(self.call.step.ledger, self._key, was=RowState.STARTED, values=done):
+            verdict = self._recorded_verdict(store)
+            assert verdict is not None, "a started row would have been updated"
+            return verdict
+        for hook in self.hooks:
+            hook(store)
+        store.commit()
+        return Answer(response=response, abort_reason=abort_reason)
+
+    def record(self, store: Store, refusal: Rejected) -> Verdict:
+        # If the block ran more than once, only a sealed rejection also covers the other attempts.
+        call, values = self.call, self._rejection_values(refusal) if self._entered else None
+        if values is None or (self._started_before and not refusal.sealed):
+            return call.reject(refusal, sealed=False)
+        if store.transition(
+            call.step.ledger,
+            self._key,
+            was=RowState.STARTED,
+            values=values,
+            unless_resumed=not refusal.sealed,
+        ):
+            store.commit()
+            return call.reject(refusal, sealed=True)
+        return self._recorded_verdict(store) or call.reject(refusal, sealed=False)
+
+    @property
+    def _key(self) -> str:
+        """The key of the row that receives the result. A lookup writes to its action's row."""
+        return self.call.action_key if self.call.step.direction is Direction.LOOKUP else self.call.step.key
+
+    def _mark_undone(self, store: Store, action: Row | None) -> None:
+        if action is None:
+            raise UndecidedError(f"the row of {self.call.action_key} is gone, so the work to undo is unknown")
+        if action.response is not None:
+            self._action = EffectState.DONE
+            self.call.step.state.stored_action = StoredAction(action.method, action.response)
+        if action.state is not RowState.UNDONE and not store.transition(
+            self.call.step.ledger, action.key, was=action.state, values={"state": RowState.UNDONE.value}
+        ):
+            raise self._changed(action.key)
+
+    def _changed(self, key: str) -> UndecidedError:
+        return UndecidedError(f"the row of {key} has just changed, so this {self.call.step.direction} did not run")
+
+    def _rejection_values(self, refusal: Rejected) -> Values | None:
+        step = self.call.step
+        if self.call.records(refusal):
+            return {"state": RowState.REJECTED.value, **claims.columns_of(claims.storable(refusal))}
+        seals = refusal.sealed and refusal.code is grpc.StatusCode.NOT_FOUND
+        may_seal = step.direction is Direction.LOOKUP and step.kind is not StepKind.RETRIABLE
+        return {"state": RowState.NULL.value} if seals and may_seal else None
+
+    def _recorded_verdict(self, store: Store) -> Verdict | None:
+        """Return the reply if a concurrent call recorded a result first."""
+        row = store.read(self.call.step.ledger, self._key)
+        if row is not None and row.state is RowState.STARTED:
+            return None
+        if row is not None:
+            store.touch(self.call.step.ledger, row.key)
+            store.commit()
+        if row is not None and row.state is RowState.DONE:
+            return Answer(response=row.response or b"", abort_reason=row.abort_reason)
+        if row is not None and row.state is RowState.REJECTED and self.call.step.direction is Direction.ACTION:
+            return self.call.reject(claims.refusal_of(row), sealed=True)
+        return wire.aborted(
+            f"the row of {self._key} is now {'gone' if row is None else row.state}, so the result of this "
+            f"{self.call.step.direction} was not recorded; retry"
+        )

@@ -1,0 +1,324 @@
+"""The life cycle shared by `transaction`, `effect` and `lookup`.
+
+Each implements `GuardedWork` once, for a blocking `Store`. `AsyncBlock` and `SyncBlock` own the stores and connect the
+work to the participant's dispatcher (see `amends.participant._guards`).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Any, Generic, NoReturn, TypeVar
+
+from google.protobuf.message import Message
+
+from amends._storage.barrier.claims import GuardedCall, read_action
+from amends._storage.barrier.errors import BarrierUseError, UndecidedError, log
+from amends._storage.barrier.rules import RowState
+from amends._storage.barrier.store import AsyncStore, Store
+from amends.participant import _wire as wire
+from amends.participant._dispatch.concurrency import run_to_completion
+from amends.participant._guards import ActionReader, Decided, Verdict
+from amends.participant.context import current_step
+from amends.participant.errors import NotInStep, Rejected, TryLater
+
+WorkT = TypeVar("WorkT", bound="GuardedWork")
+StoreT = TypeVar("StoreT", bound=Store)
+AsyncStoreT = TypeVar("AsyncStoreT", bound=AsyncStore)
+
+
+REPLY_MARGIN_S = 0.1
+"""A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
+
+
+class GuardedWork(ABC):
+    """The database operations for one guarded call.
+
+    Attributes:
+        verdict: the reply decided on entry, or None if the block runs.
+        block_error: the exception that left the block, even if the handler caught it afterwards.
+        restarts: whether the handler must start again with the action's response. Nothing is committed then.
+        hooks: functions that run in the transaction that stores the response.
+    """
+
+    def __init__(self, call: GuardedCall) -> None:
+        self.call = call
+        self.verdict: Verdict | None = None
+        self.block_error: BaseException | None = None
+        self.hooks: list[Callable[[Store], object]] = []
+        self.restarts = False
+        self._entered = False
+
+    def enter(self, store: Store) -> None:
+        """Claim the key and set `verdict` if the block must not run."""
+        with store.translate_errors():
+            limit_lock_wait(store, self.call)
+            verdict, must_commit = self._claim(store)
+            if verdict is None and (verdict := self._refuse_earlier_write(store)) is not None:
+                must_commit = True
+        state = self.call.step.state
+        self.restarts = verdict is None and state.restarts_with_action and state.stored_action is not None
+        if self.restarts:
+            return
+        if must_commit:
+            store.commit()
+        # Only after the commit: the dispatcher sends a verdict even if an exception follows.
+        self.verdict, self._entered = verdict, verdict is None
+
+    def _refuse_earlier_write(self, store: Store) -> Verdict | None:
+        """Fail an action that wrote before it claimed its key, because a crash in between would leave no row.
+
+        The row becomes `started`, so that no compensation or lookup takes the action for one that never ran.
+        """
+        step = self.call.step
+        sent = step.state.writes.first_sent() if step.state.writes is not None else None
+        if sent is None or not self.call.row_proves_outcome:
+            return None
+        store.transition(step.ledger, step.key, was=RowState.RUNNING, values={"state": RowState.STARTED.value})
+        text = (
+            f"{sent} was sent before the barrier was opened, so the barrier cannot guard it: send it inside "
+            "barrier.effect or amends.django.effect, or give it its own step"
+        )
+        log.error("%s (key %s)", text, step.key)
+        return wire.aborted(text)
+
+    def caught_refusal(self) -> Rejected | TryLater | None:
+        """Return the refusal that left the block, unless a remote write of the handler contradicts it."""
+        error, writes = self.block_error, self.call.step.state.writes
+        if isinstance(error, Rejected | TryLater) and (writes is None or writes.review(error) is error):
+            return error
+        return None
+
+    @abstractmethod
+    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
+        """Return the verdict, if any, and whether to commit now."""
+
+    @abstractmethod
+    def finish(self, store: Store, response: bytes, abort_reason: bytes | None) -> Verdict:
+        """Commit the response. After a database error the outcome is unknown."""
+
+    @abstractmethod
+    def record(self, store: Store, refusal: Rejected) -> Verdict:
+        """Record a rejection if it is final, in a new store, and return the reply."""
+
+    def _check_block_completed(self) -> None:
+        if not self._entered:
+            raise BarrierUseError(
+                "the barrier could not be entered, but the handler returned: let the exception propagate"
+            )
+        if self.block_error is not None:
+            raise BarrierUseError(
+                f"{type(self.block_error).__name__} left the barrier's block, but the handler returned: let the "
+                "exception propagate, or catch it inside the block"
+            ) from self.block_error
+
+
+class Block:
+    """A guard that holds one `GuardedWork`."""
+
+    work: GuardedWork
+    reader: ActionReader
+
+    @property
+    def verdict(self) -> Verdict | None:
+        """See `Guard`."""
+        return self.work.verdict
+
+    def _exit_handler(self) -> NoReturn:
+        if self.work.restarts:
+            self.work.call.step.state.guard = None
+        raise Decided
+
+
+class AsyncBlock(Block, Generic[AsyncStoreT]):
+    """The guard of an async handler."""
+
+    def __init__(self, source: object, stores: Callable[[], AsyncStoreT]) -> None:
+        self.reader = ActionReader(source, False, partial(_read_action_on_loop, stores))
+        self._stores, self.store = stores, stores()  # a store connects on first use
+
+    async def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
+        """Guard the current call. Raises `Decided` if the block must not run."""
+        work = self.work = make(_attach(self, name))
+        try:
+            await _claim_in_time(self.store, work.enter, work.call)
+        except UndecidedError as error:
+            work.verdict = wire.aborted(str(error))
+        if work.verdict is not None or work.restarts:
+            await self.store.close()
+            self._exit_handler()
+        return work
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.work.block_error = error
+
+    def __enter__(self, *_: object) -> NoReturn:
+        raise BarrierUseError("a barrier on an async_sessionmaker needs `async with`, in an `async def` handler")
+
+    __exit__ = __enter__
+
+    async def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
+        """Commit. A refusal that left the block wins, even if the handler caught it."""
+        if (refusal := self.work.caught_refusal()) is not None:
+            return await self._refuse(refusal)
+        try:
+            return await self.store.run(
+                lambda store: self.work.finish(store, response.SerializeToString(), abort_reason)
+            )
+        finally:
+            await self.store.close()
+
+    async def raised(self, fault: BaseException) -> Verdict | None:
+        """Roll back, and record a rejection."""
+        if isinstance(fault, Rejected):
+            return await self._refuse(fault)
+        await self.store.close()
+        return None
+
+    async def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
+        await self.store.close()
+        if isinstance(refusal, TryLater):
+            return wire.try_later(refusal)
+        fresh = self._stores()
+        try:
+            return await fresh.run(lambda store: self.work.record(store, refusal))
+        finally:
+            await fresh.close()
+
+
+class SyncBlock(Block, Generic[StoreT]):
+    """The guard of a sync handler."""
+
+    def __init__(self, source: object, stores: Callable[[], StoreT]) -> None:
+        self.reader = ActionReader(source, True, partial(_read_action_in_thread, stores))
+        self._stores, self.store = stores, stores()
+
+    def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
+        """See `AsyncBlock.open`."""
+        work = self.work = make(_attach(self, name))
+        try:
+            work.enter(self.store)
+        except UndecidedError as error:
+            work.verdict = wire.aborted(str(error))
+        if work.verdict is not None or work.restarts:
+            self.store.close()
+            self._exit_handler()
+        return work
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.work.block_error = error
+
+    async def __aenter__(self, *_: object) -> NoReturn:
+        raise BarrierUseError("`async with` on a barrier needs an async_sessionmaker, but it was given a sessionmaker")
+
+    __aexit__ = __aenter__
+
+    def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
+        """See `AsyncBlock.returned`."""
+        if (refusal := self.work.caught_refusal()) is not None:
+            return self._refuse(refusal)
+        with closing(self.store):
+            return self.work.finish(self.store, response.SerializeToString(), abort_reason)
+
+    def raised(self, fault: BaseException) -> Verdict | None:
+        """See `AsyncBlock.raised`."""
+        if isinstance(fault, Rejected):
+            return self._refuse(fault)
+        self.store.close()
+        return None
+
+    def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
+        self.store.close()
+        if isinstance(refusal, TryLater):
+            return wire.try_later(refusal)
+        with closing(self._stores()) as fresh:
+            return self.work.record(fresh, refusal)
+
+
+def current_block() -> Block | None:
+    """Return the barrier that the current call has opened, if any."""
+    try:
+        guard: object = current_step().state.guard
+    except NotInStep:
+        return None
+    return guard if isinstance(guard, Block) else None
+
+
+class _ReadAction:
+    """The work of an `ActionReader`."""
+
+    def __init__(self) -> None:
+        step = current_step()
+        assert step.state.served is not None
+        self.call, self.never_ran = GuardedCall(step, step.state.served), False
+
+    def __call__(self, store: Store) -> None:
+        limit_lock_wait(store, self.call)
+        stored, never_ran = read_action(store, self.call)
+        store.commit()
+        self.call.step.state.stored_action, self.never_ran = stored, never_ran
+
+
+async def _read_action_on_loop(stores: Callable[[], AsyncStore]) -> bool:
+    store, work = stores(), _ReadAction()
+    try:
+        await _claim_in_time(store, work, work.call)
+    finally:
+        await run_to_completion(store.close(), name="amends-barrier-close")
+    return work.never_ran
+
+
+async def _read_action_in_thread(stores: Callable[[], Store]) -> bool:
+    work = _ReadAction()
+    with closing(stores()) as store:
+        work(store)
+    return work.never_ran
+
+
+def limit_lock_wait(store: Store, call: GuardedCall) -> None:
+    """Set a lock timeout for a thread, which cannot be cancelled."""
+    limit_s = _wait_limit_s(call)
+    if not store.cancellable and limit_s is not None and store.on_postgresql:
+        store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
+
+
+async def _claim_in_time(store: AsyncStore, work: Callable[[Store], None], call: GuardedCall) -> None:
+    if not await store.claim(work, _wait_limit_s(call)):
+        raise UndecidedError(
+            f"timed out claiming key {call.step.key}: a copy of this call is running, or the database is slow"
+        )
+
+
+def _wait_limit_s(call: GuardedCall) -> float | None:
+    remaining_s = call.step.time_remaining()
+    return None if remaining_s is None else max(remaining_s - min(REPLY_MARGIN_S, remaining_s / 4), 0.001)
+
+
+def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
+    """Make `guard` the guard of the current call. `name` is the public function, for error messages."""
+    try:
+        step = current_step()
+    except NotInStep:
+        raise BarrierUseError(
+            f"{name} works only inside the handler of a coordinator's call, because it commits with the response: "
+            "serve the handler with ParticipantServer and call it from a saga"
+        ) from None
+    served = step.state.served
+    if served is None or step.state.answered:
+        raise BarrierUseError(
+            f"{name} was opened inside step_context() or after the handler returned, so nothing would commit it; "
+            "open it in a handler that a ParticipantServer runs"
+        )
+    if step.state.guard is not None:
+        raise BarrierUseError(f"cannot open {name}: this call has a barrier already; put all its work in one block")
+    if served.threaded and isinstance(guard, AsyncBlock):
+        raise BarrierUseError(f"{name} needs a sessionmaker in a sync handler, but it was given an async_sessionmaker")
+    if not served.threaded and isinstance(guard, SyncBlock):
+        raise BarrierUseError(
+            f"{name} was given a sessionmaker in an `async def` handler, which would block every other call: use an "
+            "async_sessionmaker, or make the handler sync"
+        )
+    step.state.guard, step.state.action_reader = guard, guard.reader
+    return GuardedCall(step, served)

@@ -1,0 +1,78 @@
+"""Detects a PostgreSQL commit that no synchronous standby has confirmed.
+
+If the wait for the standby is cancelled, PostgreSQL reports success with only a warning, and a failover can lose the
+transaction. Each connection gets one listener that counts these warnings, so a commit costs no extra round trip.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from amends._storage.barrier.errors import UndecidedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+STANDBY_WAIT = "SyncRepWaitForLSN"
+"""The server function that sends the warning, which has no SQLSTATE of its own and a localised text."""
+
+NOTICES_KEPT = 50
+_BELOW_WARNING = ("NOTICE:", "INFO:", "LOG:", "DEBUG:")
+
+
+class CancelledWaits:
+    """Counts the warnings of one driver connection.
+
+    Args:
+        driver: the connection of psycopg, psycopg2, asyncpg or pg8000.
+        execute: runs SQL in the open transaction, and returns its first value if it has one.
+    """
+
+    def __init__(self, driver: Any, execute: Callable[[str], object]) -> None:
+        self.count = 0
+        self._hidden = execute("SHOW client_min_messages") == "error"
+        if hasattr(driver, "add_notice_handler"):
+            driver.add_notice_handler(self._on_psycopg_notice)
+        elif hasattr(driver, "add_log_listener"):
+            driver.add_log_listener(self._on_asyncpg_message)
+        elif hasattr(driver, "notices"):
+            driver.notices = _Notices(self._on_listed_notice)
+
+    def before_commit(self, execute: Callable[[str], object]) -> None:
+        """Reset the count, and make sure that the transaction's settings let the warning through."""
+        if self._hidden:
+            execute("SET LOCAL client_min_messages = warning")
+        self.count = 0
+
+    def after_commit(self) -> None:
+        """Raise `UndecidedError` if the commit's wait for a synchronous standby was cancelled."""
+        if self.count:
+            raise UndecidedError(
+                "no synchronous standby has confirmed the commit, so a failover may lose it; retry later"
+            )
+
+    def _on_psycopg_notice(self, notice: Any) -> None:
+        self.count += notice.source_function == STANDBY_WAIT
+
+    def _on_asyncpg_message(self, _connection: object, message: Any) -> None:
+        self.count += message.server_source_function == STANDBY_WAIT
+
+    def _on_listed_notice(self, notice: str | dict[bytes, bytes]) -> None:
+        if isinstance(notice, str):  # psycopg2 gives only the text, so any warning counts
+            self.count += not notice.startswith(_BELOW_WARNING)
+        else:  # pg8000
+            self.count += notice.get(b"R") == STANDBY_WAIT.encode()
+
+
+class _Notices(list[Any]):
+    """The `notices` list of a driver without listeners."""
+
+    def __init__(self, listener: Callable[[Any], None]) -> None:
+        super().__init__()
+        self._listener = listener
+
+    def append(self, notice: Any, /) -> None:
+        self._listener(notice)
+        super().append(notice)
+        del self[:-NOTICES_KEPT]

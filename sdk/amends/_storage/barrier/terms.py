@@ -1,0 +1,75 @@
+"""Reads the headers that tell a barrier what the coordinator counts as a rejection, and what it knows of the action."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from amends._shared.payloads.reading import UnreadableFieldError, holds
+from amends.participant.context import IF_UNRECORDED, POLL_UNTIL, REJECTED_IF, REPLAY, StoredAction
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from amends._storage.barrier.store import Row
+    from amends.participant.context import StepContext
+
+
+def is_replay(step: StepContext) -> bool:
+    """Return whether an action only asks for its stored reply and must not run."""
+    return step.header(REPLAY) is not None
+
+
+def is_known_to_have_happened(step: StepContext) -> bool:
+    """Return whether the coordinator knows that a compensation's action happened."""
+    return step.header(IF_UNRECORDED) is not None
+
+
+def may_undo_unrecorded(step: StepContext) -> bool:
+    """Return whether a compensation may run although the barrier has no record of its action."""
+    return step.header(IF_UNRECORDED) == "undo"
+
+
+def was_declined(step: StepContext, action: Row) -> bool:
+    """Return whether a stored response matches the step's `rejected_if`."""
+    return _test(step.header(REJECTED_IF), action) is True
+
+
+def is_provisional(step: StepContext, action: Row) -> bool:
+    """Return whether the coordinator repeats an action to get another response than the stored one."""
+    try:
+        return was_declined(step, action) or _test(step.header(POLL_UNTIL), action) is False
+    except (UnknownFieldError, UnreadableFieldError):
+        return False  # a replay is always safe
+
+
+class UnknownFieldError(LookupError):
+    """A condition tests a field that this participant's proto does not have."""
+
+
+def _test(condition: str | None, action: Row) -> bool | None:
+    if condition is None or action.response is None:
+        return None
+    return matches(json.loads(condition), StoredAction(action.method, action.response).parse())
+
+
+def matches(condition: dict[str, Any], response: Message) -> bool:  # Any: parsed JSON
+    """Evaluate a condition. An unset message on the way to the field has default values."""
+    value: Any = response
+    is_set, path = True, list[Any]()
+    for number in condition["field"]:
+        field = value.DESCRIPTOR.fields_by_number.get(number)
+        if field is None:
+            raise UnknownFieldError(
+                f"the saga tests field {number} of {value.DESCRIPTOR.full_name}: update this participant's proto"
+            )
+        parent, value = value, getattr(value, field.name)
+        is_set = parent.HasField(field.name) if field.has_presence else bool(value)
+        path.append(field)
+    if condition.get("python"):
+        found = holds(response, path, values=condition.get("values", ()), present=bool(condition.get("present")))
+    elif "values" in condition:
+        found = value in condition["values"]
+    else:
+        found = is_set if condition.get("present") else bool(value)
+    return found != bool(condition.get("negated"))

@@ -1,0 +1,77 @@
+"""Commits a handler's work, its barrier row and its response in one transaction."""
+
+from __future__ import annotations
+
+from amends._storage.barrier import claims
+from amends._storage.barrier.claims import Claim
+from amends._storage.barrier.errors import BarrierUseError, UndecidedError
+from amends._storage.barrier.guards import GuardedWork, limit_lock_wait
+from amends._storage.barrier.rules import Query, RowState, Rule, rule_for
+from amends._storage.barrier.store import Store
+from amends.participant import _wire as wire
+from amends.participant._guards import Answer, Verdict
+from amends.participant.context import Direction, StoredAction
+from amends.participant.errors import Rejected
+
+
+class GuardedTransaction(GuardedWork):
+    """Lends a transaction to the handler, forbids committing it, and detects if the handler ended it another way."""
+
+    def enter(self, store: Store) -> None:
+        """Claim the key, then lend the transaction."""
+        if self.call.step.direction is Direction.LOOKUP:
+            raise BarrierUseError(
+                f"{store.transaction_name} was opened in a lookup: the whole handler should be {store.lookup_usage}"
+            )
+        super().enter(store)
+        if self._entered:
+            self.call.step.state.in_barrier_transaction = True
+            self.call.step.state.forbids_remote_writes = self.call.row_proves_outcome
+            store.lend()
+
+    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
+        claim = claims.claim(store, self.call)
+        if claim.rule is Rule.RUN and claim.row is not None and claim.row.state is RowState.DONE:  # the action's row
+            self.call.step.state.stored_action = StoredAction(claim.row.method, claim.row.response or b"")
+        return claims.prepare_reply(store, claim, self.call)
+
+    def finish(self, store: Store, response: bytes, abort_reason: bytes | None) -> Verdict:
+        """Commit the handler's work together with its response."""
+        self._check_block_completed()
+        store.check_lent()
+        for hook in self.hooks:
+            hook(store)
+        store.flush()  # separately, because an error in the commit discards the connection
+        step = self.call.step
+        done = {"state": RowState.DONE.value, "response": response, "abort_reason": abort_reason}
+        if not store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done):
+            raise BarrierUseError(
+                f"the amends_barrier row of key {step.key} has changed: the handler modified it, or rolled back to a "
+                "savepoint from before the block"
+            )
+        store.commit()
+        return Answer(response=response, abort_reason=abort_reason)
+
+    def record(self, store: Store, refusal: Rejected) -> Verdict:
+        """Record the rejection. If another call claimed the key since the rollback, its row decides the reply."""
+        call, final = self.call, claims.storable(refusal)
+        if not call.records(refusal):
+            return call.reject(refusal, sealed=False)
+        try:
+            with store.translate_errors():
+                limit_lock_wait(store, call)
+                row = store.claim_or_read({**call.own_row(RowState.REJECTED), **claims.columns_of(final)})
+                if row is None:
+                    claims.check_not_purged(store, call)
+                else:
+                    store.touch(call.step.ledger, row.key)
+        except UndecidedError as error:
+            return wire.aborted(str(error))
+        store.commit()
+        if row is None:
+            return call.reject(final, sealed=True)
+        if row.request_hash is not None and row.request_hash != call.request_hash:
+            return wire.aborted(f"key {call.step.key} was used for another request in the meantime")
+        verdict = claims.verdict_of(Claim(rule_for(Query.ACTION, row.state), row), call)
+        assert verdict is not None, "an existing row always decides the reply"
+        return verdict

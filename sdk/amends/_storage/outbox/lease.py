@@ -1,0 +1,242 @@
+"""Delivers events while a relay holds the lease.
+
+**Order.** The relay publishes a key's events sequentially by row id. It does not read a key again until it has recorded
+the results of the previous batch. After a failure, the whole key waits for its backoff.
+
+**At least once.** The relay deletes an event after the broker accepts it. A crash, timeout or lost reply causes
+redelivery with the same id. First deliveries are always in order.
+
+**Lease.** The relay measures the lease from before it requested the renewal, so its estimate is never late. When the
+lease expires, it cancels events in flight. An event that still arrives is a duplicate or will be repeated.
+
+**Isolation.** A failing or hanging key blocks only itself, and retries get at most half of the slots. An unreachable
+broker pauses all keys without counting attempts. A database error ends the lease. The relay remembers delivered rows
+that it could not delete, so it does not deliver them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
+from amends._storage.outbox.options import delay_s, outage_delay_s, should_warn
+from amends._storage.outbox.store import storable_error
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends._storage.outbox.options import RelayOptions
+    from amends._storage.outbox.publisher import Publisher
+    from amends._storage.outbox.store import RelayDatabase, WaitingEvent
+
+log = logging.getLogger("amends.outbox")
+
+
+@dataclass(slots=True)
+class KeyBatch:
+    """The events of one key that are being delivered, and their results."""
+
+    events: Sequence[WaitingEvent]
+    delivered: list[int] = field(default_factory=list[int])
+    refused: tuple[WaitingEvent, Exception] | None = None
+    unreachable: PublisherUnavailableError | None = None
+    task: asyncio.Task[None] | None = None
+
+    @property
+    def retrying(self) -> bool:
+        return self.events[0].attempt_count > 0
+
+
+class LeaseLostError(Exception):
+    """Another relay holds the lease."""
+
+
+class RelayLease:
+    """The delivery loop for one lease.
+
+    Args:
+        lease_end: The lease's expiry on the event loop's clock.
+        signal: Set when there may be new work.
+        delivered: Ids of delivered rows that are not deleted yet. The set outlives the lease.
+    """
+
+    def __init__(
+        self,
+        *,
+        holder: str,
+        lease_end: float,
+        database: RelayDatabase,
+        publisher: Publisher,
+        options: RelayOptions,
+        signal: asyncio.Event,
+        delivered: set[int],
+    ) -> None:
+        self._holder, self._lease_end = holder, lease_end
+        self._database, self._publisher, self._options = database, publisher, options
+        self._signal, self._delivered = signal, delivered
+        self._now = asyncio.get_running_loop().time
+        self._lease_s = options.lease.total_seconds()
+        self._batches: dict[str, KeyBatch] = {}
+        self._held: dict[str, float] = {}  # the end of each key's backoff
+        self._unreachable_count = 0
+        self._paused_until = 0.0
+        self.stopping = False
+
+    async def work(self) -> None:
+        """Deliver until the outbox is empty or the relay stops. Raises `LeaseLostError` and database errors."""
+        polled_empty = False
+        try:
+            while True:
+                self._signal.clear()
+                await self._renew()
+                await self._record_results()
+                if self.stopping and not self._batches:
+                    return
+                if await self._start_batches():
+                    continue
+                idle = not (self._batches or self._held or self._paused)
+                if idle and polled_empty:
+                    return
+                polled_empty = await self._pause() and idle
+        finally:
+            await self._end()
+
+    @property
+    def _paused(self) -> bool:
+        return self._now() < self._paused_until
+
+    async def _renew(self) -> None:
+        """Renew the lease after a third of it has passed."""
+        requested_at = self._now()
+        if self._lease_end - requested_at > self._lease_s * 2 / 3:
+            return
+        if not await self._database.run(lambda store: store.acquire_lease(self._holder, self._lease_s)):
+            raise LeaseLostError
+        self._lease_end = requested_at + self._lease_s
+
+    async def _start_batches(self) -> bool:
+        """Start deliveries in the free slots. Return whether any events were waiting."""
+        now = self._now()
+        self._held = {key: until for key, until in self._held.items() if until > now}
+        free = self._options.keys_at_once - len(self._batches)
+        if self.stopping or self._paused or free <= 0 or len(self._held) >= self._options.held_keys_limit:
+            return False
+        without = self._batches.keys() | self._held.keys()
+        limit = self._options.batch_size
+        retrying = max(1, self._options.keys_at_once // 2) - sum(batch.retrying for batch in self._batches.values())
+        waiting = await self._database.run(lambda store: store.next_events(without, limit, refused=retrying > 0))
+        by_key: defaultdict[str, list[WaitingEvent]] = defaultdict(list)
+        for each in waiting:
+            by_key[each.event.key].append(each)
+        for key, events in by_key.items():
+            batch = KeyBatch(events)
+            if free <= 0 or (batch.retrying and retrying <= 0):
+                continue
+            free, retrying = free - 1, retrying - batch.retrying
+            self._batches[key] = batch
+            batch.task = asyncio.create_task(self._deliver(batch), name=f"amends-outbox {key}")
+            batch.task.add_done_callback(lambda _: self._signal.set())
+        return bool(waiting)
+
+    async def _deliver(self, batch: KeyBatch) -> None:
+        """Publish a key's events in order until one fails."""
+        for each in batch.events:
+            left_s = self._lease_end - self._now()
+            if left_s <= 0 or self.stopping:
+                return
+            try:
+                async with asyncio.timeout(min(self._options.publish_timeout.total_seconds(), left_s)):
+                    await self._publisher.publish(each.event)
+            except PublisherUnavailableError as problem:
+                batch.unreachable = problem
+                return
+            except asyncio.CancelledError:
+                task = asyncio.current_task()
+                if task is None or task.cancelling():
+                    raise
+                # The cancellation came from inside the publisher, for example from a closed client.
+                batch.refused = (each, PublishError("The publisher cancelled the call"))
+                return
+            except Exception as problem:  # noqa: BLE001 - any publisher error is logged and retried
+                batch.refused = (each, problem)
+                return
+            self._unreachable_count = 0
+            batch.delivered.append(each.number)
+
+    async def _record_results(self) -> None:
+        """Store delivery results and release the keys of finished batches."""
+        ended = {key: batch for key, batch in self._batches.items() if batch.task is not None and batch.task.done()}
+        self._note_delivered()
+        if self._delivered:
+            numbers = frozenset(self._delivered)
+            await self._database.run(lambda store: store.delete_events(numbers))
+            self._delivered -= numbers
+        for key, batch in ended.items():
+            if batch.refused is not None:
+                await self._hold(key, *batch.refused)
+            if batch.unreachable is not None and not self._paused:
+                self._wait_for_the_broker(batch.unreachable)
+            del self._batches[key]
+
+    def _note_delivered(self) -> None:
+        for batch in self._batches.values():
+            self._delivered.update(batch.delivered)
+            batch.delivered.clear()
+
+    async def _hold(self, key: str, refused: WaitingEvent, problem: Exception) -> None:
+        error = _describe(problem)
+        count = refused.attempt_count + 1
+        wait_s = delay_s(self._options, count, random.random())
+        log.log(
+            logging.WARNING if should_warn(count) else logging.DEBUG,
+            "Event %s (topic %s, key %s) failed on attempt %d and blocks its key, retrying in %.1f s: %s",
+            refused.event.event_id,
+            refused.event.topic,
+            key,
+            count,
+            wait_s,
+            error,
+        )
+        await self._database.run(lambda store: store.record_failure(refused.number, storable_error(error)))
+        self._held[key] = self._now() + wait_s
+
+    def _wait_for_the_broker(self, problem: PublisherUnavailableError) -> None:
+        self._unreachable_count += 1
+        wait_s = outage_delay_s(self._options, self._unreachable_count, random.random())
+        self._paused_until = self._now() + wait_s
+        level = logging.WARNING if should_warn(self._unreachable_count) else logging.DEBUG
+        log.log(level, "The broker is unreachable, retrying in %.1f s: %s", wait_s, problem)
+
+    async def _pause(self) -> bool:
+        """Wait for new work. Return True if the wait timed out."""
+        now = self._now()
+        instants = [now + self._options.poll_interval.total_seconds(), *self._held.values()]
+        if self._paused:
+            instants.append(self._paused_until)
+        try:
+            async with asyncio.timeout(max(0.0, min(instants) - now)):
+                await self._signal.wait()
+        except TimeoutError:
+            return True
+        return False
+
+    async def _end(self) -> None:
+        """Cancel events in flight and try to record the results."""
+        tasks = [batch.task for batch in self._batches.values() if batch.task is not None]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+        self._note_delivered()
+        with contextlib.suppress(Exception):  # the next lease deletes the remaining rows first
+            await self._record_results()
+
+
+def _describe(problem: Exception) -> str:
+    return f"{type(problem).__name__}: {problem}" if str(problem) else type(problem).__name__

@@ -1,0 +1,67 @@
+"""Relay options and backoff."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from datetime import timedelta
+
+from amends._storage.outbox.errors import OutboxUseError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayOptions:
+    """Timeouts and limits of a relay."""
+
+    poll_interval: timedelta = timedelta(milliseconds=500)
+    """How often to poll for events from other processes. Local commits wake the relay at once."""
+    publish_timeout: timedelta = timedelta(seconds=5)
+    """How long the broker may take for one event before the relay retries it."""
+    initial_delay: timedelta = timedelta(milliseconds=100)
+    """The first retry delay. It doubles after each failure, and half of it is random."""
+    maximum_delay: timedelta = timedelta(seconds=60)
+    """The longest retry delay."""
+    lease: timedelta = timedelta(seconds=10)
+    """How long other relays wait before they replace a dead one. Must exceed `publish_timeout`."""
+    batch_size: int = 100
+    """How many events to read per query."""
+    keys_at_once: int = 32
+    """How many keys to deliver concurrently."""
+    held_keys_limit: int = 1_000
+    """How many keys may wait for a retry. At this limit, the relay starts no new deliveries."""
+
+    def __post_init__(self) -> None:
+        for each in fields(self):
+            value = getattr(self, each.name)
+            if not isinstance(value, timedelta if isinstance(each.default, timedelta) else (int, float)):
+                raise OutboxUseError(f"RelayOptions.{each.name} must be {type(each.default).__name__}, got {value!r}")
+            if (value.total_seconds() if isinstance(value, timedelta) else value) <= 0:
+                raise OutboxUseError(f"RelayOptions.{each.name} must be positive, got {value}")
+        if self.lease <= self.publish_timeout:
+            raise OutboxUseError(
+                f"RelayOptions.lease {self.lease} must be longer than publish_timeout {self.publish_timeout}"
+            )
+        if self.initial_delay > self.maximum_delay:
+            raise OutboxUseError(
+                f"RelayOptions.initial_delay {self.initial_delay} is longer than maximum_delay {self.maximum_delay}"
+            )
+
+
+MAX_OUTAGE_DELAY_S = 5.0
+
+
+def outage_delay_s(options: RelayOptions, fault_count: int, fraction: float) -> float:
+    """Return the backoff after `fault_count` consecutive broker or database failures."""
+    return min(MAX_OUTAGE_DELAY_S, delay_s(options, fault_count, fraction))
+
+
+def should_warn(count: int) -> bool:
+    """Warn on the first, second, fourth, eighth, ... consecutive failure."""
+    return count & (count - 1) == 0
+
+
+def delay_s(options: RelayOptions, refusal_count: int, fraction: float) -> float:
+    """Return a key's backoff. `refusal_count` starts at 1, and `fraction` is random in [0, 1]."""
+    cap = options.maximum_delay.total_seconds()
+    # Limit the exponent to avoid overflow. One millisecond doubled 40 times is 34 years.
+    full = min(cap, options.initial_delay.total_seconds() * 2.0 ** min(refusal_count - 1, 40))
+    return full / 2 + full / 2 * fraction

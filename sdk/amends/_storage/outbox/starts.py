@@ -1,0 +1,97 @@
+"""Starts sagas through the outbox. A start is an ordinary row that the relay routes by its content type."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from opentelemetry import context
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from amends._client.arguments import invalid_argument
+from amends._client.client import SagaClient
+from amends._client.start_requests import StoredStart, start_request
+from amends._definition.options import check_identifier
+from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
+from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
+from amends._storage.outbox.rows import Row, new_row
+from amends.errors import CoordinatorUnavailableError
+from amends.keys import new_saga_id
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import timedelta
+    from uuid import UUID
+
+    from amends._client.sync_client import SyncSagaClient
+    from amends._definition.saga import Saga
+    from amends._storage.outbox.event import Event
+    from amends._storage.outbox.publisher import Publisher
+    from amends.v1.saga_service_pb2 import StartSagaRequest
+
+In = TypeVar("In")
+
+TOPIC = "amends.start-saga"
+CONTENT_TYPE = "application/vnd.amends.start-saga.v1"
+
+
+def start_row(
+    saga: Saga[In, Any] | str,
+    saga_input: In,
+    saga_id: str | UUID | None,
+    labels: Mapping[str, str] | None,
+    metadata: Mapping[str, str] | None,
+) -> Row:
+    """Validate a start and return its row, whose key is the saga's id."""
+    request = start_request(saga, saga_input, new_saga_id() if saga_id is None else saga_id, labels, metadata)
+    _validate(request)
+    return new_row(TOPIC, request.saga_id, StoredStart.encode(saga, request), CONTENT_TYPE)
+
+
+def _validate(request: StartSagaRequest) -> None:
+    """Fail inside the transaction, because the coordinator's refusal would come after the commit."""
+    check_identifier("saga", request.definition_name)
+    if not SAGA_ID.fullmatch(request.saga_id):
+        raise invalid_argument("saga_id", f"must match {SAGA_ID.pattern}")
+    if len(request.labels) > LABEL_COUNT_LIMIT:
+        raise invalid_argument("labels", f"has more than {LABEL_COUNT_LIMIT} entries")
+    for key, value in request.labels.items():
+        if not LABEL_KEY.fullmatch(key) or len(value) > LABEL_VALUE_LIMIT or "\0" in value:
+            rule = f"must match {LABEL_KEY.pattern} and have a value of at most {LABEL_VALUE_LIMIT} non-NUL characters"
+            raise invalid_argument("labels", f"key {key!r} {rule}")
+    if problems := "; ".join(metadata_problems(request.metadata)):
+        raise invalid_argument("metadata", problems)
+
+
+class Router:
+    """Sends starts to the coordinator and other events to the broker. A row without a destination stays stored."""
+
+    def __init__(
+        self, broker: Publisher | None, client: SagaClient | SyncSagaClient | None, timeout: timedelta
+    ) -> None:
+        self._broker, self._client = broker, client
+        self._timeout = timeout * 0.8  # The client's error says more than the relay's timeout would.
+
+    async def publish(self, event: Event) -> None:
+        if event.content_type == CONTENT_TYPE:
+            await self._start(event)
+        elif self._broker is None:
+            raise PublishError("This relay has no broker. Pass a publisher to every Relay of this outbox.")
+        else:
+            await self._broker.publish(event)
+
+    async def _start(self, event: Event) -> None:
+        if self._client is None:
+            raise PublishError("This relay cannot start sagas. Pass client= to every Relay of this outbox.")
+        start = StoredStart(event.payload)
+        token = context.attach(TraceContextTextMapPropagator().extract(event.headers))
+        try:
+            if isinstance(self._client, SagaClient):
+                await self._client.start_stored(start, self._timeout)
+            else:
+                await asyncio.to_thread(self._client.start_stored, start, self._timeout)
+        except CoordinatorUnavailableError as error:
+            # Pausing the whole relay would also delay a healthy broker's events.
+            raise (PublisherUnavailableError if self._broker is None else PublishError)(str(error)) from error
+        finally:
+            context.detach(token)
