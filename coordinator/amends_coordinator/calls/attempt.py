@@ -14,16 +14,10 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
+from amends._shared import headers
 from amends._shared.batching import StreamEndedError
 from amends_coordinator.calls.call_stream import CallStreams, unary_call
-from amends_coordinator.core.model.answer import (
-    ABORT_TRAILER,
-    CHECKED_TRAILER,
-    SEALED_TRAILER,
-    WIRING_CODES,
-    AttemptResult,
-    classify,
-)
+from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.core.text import clean_text
@@ -35,14 +29,10 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ports.participants import CallRequest
 
-STATUS_DETAILS = "grpc-status-details-bin"
-EXCEPTION_TRAILER = "amends-exception-bin"
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_RETRY_DELAY_US = 3_600_000_000
 EPOCH = datetime.fromtimestamp(0, UTC)
 
-CONDITIONAL = "conditional-compensation"
-"""The direction of a compensation that needs `amends-rejected-if`. An older participant refuses it."""
 
 CONDITIONAL_REFUSED = (
     "the action may have been declined, and the participant did not accept a conditional compensation: upgrade the "
@@ -105,7 +95,7 @@ async def send(  # noqa: PLR0913 - keyword-only options
         answer = _error_answer(error, secret)
         if request.barrier.conditional and answer.status_code == "UNIMPLEMENTED":
             return replace(answer, message=clean_text(f"{CONDITIONAL_REFUSED} ({answer.message})"))
-        raised = dict(iter(error.trailing_metadata() or ())).get(EXCEPTION_TRAILER)
+        raised = dict(iter(error.trailing_metadata() or ())).get(headers.EXCEPTION)
         return replace(answer, exception=raised.decode(errors="replace")) if isinstance(raised, bytes) else answer
     except asyncio.CancelledError:
         task = asyncio.current_task()
@@ -155,19 +145,19 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
     if request.barrier.replay_after:
         request = _as_action(request)
     pairs: list[tuple[str, str]] = [
-        ("idempotency-key", request.key),
-        ("amends-key-uuid", key_uuid(ledger_name, request.key)),
-        ("amends-saga-id", request.saga_id),
-        ("amends-ledger", ledger_name),
-        ("amends-step", request.step),
-        ("amends-kind", request.kind.lower()),
-        ("amends-direction", CONDITIONAL if request.barrier.conditional else request.direction.lower()),
-        ("amends-attempt", str(request.attempt)),
-        ("amends-step-time", f"{_format_second(second)}.{micros:06d}Z"),
+        (headers.KEY, request.key),
+        (headers.KEY_UUID, key_uuid(ledger_name, request.key)),
+        (headers.SAGA_ID, request.saga_id),
+        (headers.LEDGER, ledger_name),
+        (headers.STEP, request.step),
+        (headers.KIND, request.kind.lower()),
+        (headers.DIRECTION, headers.CONDITIONAL if request.barrier.conditional else request.direction.lower()),
+        (headers.ATTEMPT, str(request.attempt)),
+        (headers.STEP_TIME, f"{_format_second(second)}.{micros:06d}Z"),
     ]
     if request.action_key is not None:
-        pairs.append(("amends-action-key", request.action_key))
-        pairs.append(("amends-action-key-uuid", key_uuid(ledger_name, request.action_key)))
+        pairs.append((headers.ACTION_KEY, request.action_key))
+        pairs.append((headers.ACTION_KEY_UUID, key_uuid(ledger_name, request.action_key)))
     if request.action_participant is not None:
         pairs += _target_headers(request)
     if request.barrier is not NO_TERMS:
@@ -193,20 +183,20 @@ def _as_action(replay: CallRequest) -> CallRequest:
 def _target_headers(request: CallRequest) -> Iterator[tuple[str, str]]:
     """With the target "other", every barrier runs the compensation instead of skipping it."""
     same, terms = request.participant == request.action_participant, request.barrier  # "" is an unknown participant
-    yield "amends-action-target", "same" if same and not terms.row_in_doubt else "other"
+    yield headers.ACTION_TARGET, "same" if same and not terms.row_in_doubt else "other"
     if same and terms.if_unrecorded is not None:
-        yield "amends-if-unrecorded", terms.if_unrecorded.value
+        yield headers.IF_UNRECORDED, terms.if_unrecorded.value
 
 
 def _barrier_headers(terms: BarrierTerms) -> Iterator[tuple[str, str]]:
     if terms.rejected_if:
-        yield "amends-rejected-if", terms.rejected_if
+        yield headers.REJECTED_IF, terms.rejected_if
     if terms.poll_until:
-        yield "amends-poll-until", terms.poll_until
+        yield headers.POLL_UNTIL, terms.poll_until
     if terms.rejected_codes is not None:
-        yield "amends-rejected-codes", ",".join(sorted(terms.rejected_codes)) or "none"
+        yield headers.REJECTED_CODES, ",".join(sorted(terms.rejected_codes)) or "none"
     if terms.replay_after:
-        yield "amends-replay", "1"
+        yield headers.REPLAY, "1"
 
 
 def _ok_answer(
@@ -223,12 +213,12 @@ def _ok_answer(
     if classify("OK", {}, parses=request.parses(response)) is not Outcome.SUCCEEDED:
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
     abort_reason, by_key = None, _by_key(trailers)
-    if (raw := by_key.get(ABORT_TRAILER)) is not None:
+    if (raw := by_key.get(headers.ABORT)) is not None:
         data = raw if isinstance(raw, bytes) else raw.encode()
         abort_reason = clean_text(data[:ABORT_REASON_LIMIT_BYTES].decode("utf-8", "replace"))
-    unguarded = by_key.get(SEALED_TRAILER) == "0"
+    unguarded = by_key.get(headers.SEALED) == "0"
     # A static participant is usually a plain gRPC server, so the missing trailer says nothing about it.
-    is_withheld = request.barrier.row_in_doubt and bool(instances) and CHECKED_TRAILER not in by_key
+    is_withheld = request.barrier.row_in_doubt and bool(instances) and headers.ROW_CHECKED not in by_key
     return AttemptResult(
         outcome=Outcome.SUCCEEDED,
         status_code="OK",
@@ -248,7 +238,7 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         # A proxy can send these after forwarding the call. All other transport errors map to unknown outcomes already.
         return _unknown("UNKNOWN", f"the reply has no gRPC status, so the call may have run: {message}")
     trailers = _by_key(error.trailing_metadata())
-    details = raw if isinstance(raw := trailers.get(STATUS_DETAILS), bytes) else b""
+    details = raw if isinstance(raw := trailers.get(headers.STATUS_DETAILS), bytes) else b""
     reason, metadata = error_info(details, lambda text: redact(text, secret))
     return AttemptResult(
         outcome=classify(code, trailers, parses=False),
@@ -256,7 +246,7 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         message=clean_text(message),
         reason=reason,
         metadata=metadata,
-        sealed=trailers.get(SEALED_TRAILER) == "1",
+        sealed=trailers.get(headers.SEALED) == "1",
         retry_delay_us=_retry_delay_us(details),
     )
 

@@ -26,14 +26,8 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import grpc
 
-from amends._shared.batching import (
-    CALL_STREAM_HEADER,
-    HANDSHAKE_TIMEOUT_S,
-    MAX_STREAM_BYTES,
-    SILENCE_S,
-    STATUS_CODES,
-    ClientStream,
-)
+from amends._shared.batching import HANDSHAKE_TIMEOUT_S, MAX_STREAM_BYTES, SILENCE_S, STATUS_CODES, ClientStream
+from amends._shared.headers import CALL_STREAM
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.call_stream_service_pb2_grpc import CallStreamServiceStub
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
@@ -88,7 +82,7 @@ class CallStreams:
             reply = await stream.call(path, request, metadata, timeout_s)
             if reply is not None:
                 return reply
-        offer = (CALL_STREAM_HEADER, instance_id)
+        offer = (CALL_STREAM, instance_id)
         if instance_id.isascii() and instance_id.isprintable():
             metadata = (*metadata, offer)
         try:
@@ -230,7 +224,7 @@ def _open_calls(
     channel: grpc.aio.Channel, instance_id: str, *, timeout_s: float | None = None
 ) -> grpc.aio.StreamStreamCall[pb.OpenCallsRequest, pb.OpenCallsResponse]:
     """Open a stream. Its unsampled trace context keeps proxies and instrumentation from giving it a server span."""
-    metadata = ((CALL_STREAM_HEADER, instance_id), ("traceparent", f"00-{token_hex(16)}-{token_hex(8)}-00"))
+    metadata = ((CALL_STREAM, instance_id), ("traceparent", f"00-{token_hex(16)}-{token_hex(8)}-00"))
     return CallStreamServiceStub(channel).OpenCalls(metadata=metadata, timeout=timeout_s)
 
 

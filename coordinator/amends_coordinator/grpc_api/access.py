@@ -19,6 +19,7 @@ from cachetools import LRUCache
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
+from amends._shared import headers
 from amends._shared.metadata import SAGA_ID
 from amends_coordinator.auth.audit import AuditLog, CallAudit
 from amends_coordinator.auth.caller import Caller, current_caller
@@ -49,7 +50,6 @@ if TYPE_CHECKING:
 
 _log = get_logger("amends.auth")
 
-REVEAL_KEY = "amends-reveal"
 RECHECK_INTERVAL_S = 1.0
 REGISTER_PARTICIPANT = "amends.v1.RegistryService/RegisterParticipant"
 _SUBJECT_FIELDS = ("saga_id", "dead_letter_id", "definition_name", "name", "version")
@@ -200,7 +200,7 @@ async def _write_all(responses: Any, context: Context) -> object:
 
 
 async def _reveals(principal: Principal, audit: CallAudit, method: str, data: object, context: Context) -> bool:
-    if not any(value.lower() in {"true", "1"} for value in _header(context, REVEAL_KEY)):
+    if not any(value.lower() in {"true", "1"} for value in _header(context, headers.REVEAL)):
         return False
     if Role.OPERATOR not in principal.roles:
         raise PermissionDeniedError(f"{principal.name} needs the operator role to reveal redacted fields")

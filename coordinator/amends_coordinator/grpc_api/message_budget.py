@@ -5,7 +5,7 @@ about five times its size while it is served, but only its own size while it wai
 
 gRPC does not tell a request's size before it is read. A connection whose large requests queue for their turn is
 therefore read no further, and its other requests stay in gRPC's buffers. No connection waits for the reads of another,
-and a request with `SMALL_REQUEST_HEADER` is read at once.
+and a request with `headers.SMALL_REQUEST` is read at once.
 
 Small flow control windows would keep unread requests in the client. gRPC ties the connection's window to that of a
 call, though, so on a distant link they slow uploads down and make heartbeats queue behind them.
@@ -22,7 +22,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from amends._shared.batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
+from amends._shared import headers
+from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends_coordinator.engine.byte_semaphore import ByteSemaphore
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ class RequestBudget:
         """Read a call's request once there is room for a large one."""
         loop = asyncio.get_running_loop()
         _arrival_s.set(arrival_s := loop.time())
-        if any(key == SMALL_REQUEST_HEADER for key, _ in context.invocation_metadata() or ()):
+        if any(key == headers.SMALL_REQUEST for key, _ in context.invocation_metadata() or ()):
             return await context.read()
         if (connection := self._connections.get(peer := context.peer())) is None:
             connection = self._connections[peer] = _Connection()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from google.protobuf.any_pb2 import Any as AnyMessage
 
+from amends._shared import headers
 from amends.v1 import saga_pb2, saga_service_pb2
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.payloads.serialization import field_prefix
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ports.ledger import Ledger
 
-LIMIT_KEY = "amends-max-response-bytes"
 DEFAULT_LIMIT_BYTES = 4 << 20
 WHOLE_BYTES = 2**31 - 1  # the largest protobuf message
 CHUNK_BYTES = 3 << 20
@@ -43,7 +43,7 @@ def unstated_limit_bytes(configured_bytes: int | None, ledger: Ledger) -> int:
 
 def client_limit_bytes(context: grpc.aio.ServicerContext[Any, Any], unstated_limit: Callable[[], int]) -> int:
     """Return the size of the largest response that a call's client accepts."""
-    stated = (str(value) for key, value in context.invocation_metadata() or () if key == LIMIT_KEY)
+    stated = (str(value) for key, value in context.invocation_metadata() or () if key == headers.MAX_RESPONSE_BYTES)
     limits = [int(text) for text in stated if re.fullmatch(r"[0-9]{1,19}", text)]
     return max(DEFAULT_LIMIT_BYTES, *limits) if limits else unstated_limit()
 

@@ -22,6 +22,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import status_pb2  # type: ignore[import-untyped]  # it ships no stubs
 
+from amends._shared import headers
 from amends._shared.batching import SILENCE_S, STATUS_CODES, ClientStream, DescriptorSet, StreamEndedError
 from amends._shared.tracing import untraced
 from amends.internal.v1alpha1 import start_service_pb2 as pb
@@ -49,7 +50,6 @@ SILENT_PINGS = 8
 They wait for slow steps, or the node is frozen. Unlike seconds, intervals do not pass while the event loop is blocked.
 """
 REMEMBERED_DIGESTS = 1_000
-DETAILS = "grpc-status-details-bin"
 
 _CLIENT_DRIVEN: dict[type, tuple[pb.Method.ValueType, type[Message]]] = {
     api.OpenSagaRequest: (pb.METHOD_OPEN_SAGA, api.OpenSagaResponse),
@@ -333,5 +333,5 @@ def _response(end: pb.End, response_class: type[Response]) -> Response | None:
 
 
 def _error(code: grpc.StatusCode, message: str, *, details: bytes = b"") -> grpc.aio.AioRpcError:
-    trailing = grpc.aio.Metadata((DETAILS, details)) if details else grpc.aio.Metadata()
+    trailing = grpc.aio.Metadata((headers.STATUS_DETAILS, details)) if details else grpc.aio.Metadata()
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=message)

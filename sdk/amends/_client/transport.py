@@ -21,11 +21,12 @@ from grpc import StatusCode
 from amends import errors
 from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
-from amends._client.starts import DETAILS, DrivenAttempt, StartBatcher, allows_batching
+from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
 from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
-from amends._shared.batching import SMALL_REQUEST_BYTES, SMALL_REQUEST_HEADER
+from amends._shared import headers
+from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
@@ -42,7 +43,7 @@ LARGE_START_COUNT = 16
 """A client sends this many starts with a large input at once. More would only wait in the coordinator's memory."""
 PROBE_WAIT_S = 0.1
 """The server-side wait of a retried long poll. It is short so that a response arrives before any proxy times out."""
-_SMALL_REQUEST = ((SMALL_REQUEST_HEADER, "1"),)
+_SMALL_REQUEST = ((headers.SMALL_REQUEST, "1"),)
 _NODE_FAILURES = ("NO_COORDINATOR", "NO_ANSWER", "STOPPING", "LEDGER_UNAVAILABLE")
 
 
@@ -113,7 +114,7 @@ class Transport:
         self.notices = Notices(self._outline)
         # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
         limit = overrides.get("grpc.max_receive_message_length", -1)
-        self._metadata = (("amends-max-response-bytes", str(2**31 - 1 if limit < 0 else limit)),)
+        self._metadata = ((headers.MAX_RESPONSE_BYTES, str(2**31 - 1 if limit < 0 else limit)),)
         self.takes_outlines: bool = limit < 0  # Chunks lack a payload's marks, and so do an outline's placeholders.
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         self._large_starts = asyncio.Semaphore(LARGE_START_COUNT)
@@ -397,7 +398,7 @@ def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tupl
 
 def _details(error: grpc.aio.AioRpcError, kind: type[Detail]) -> Iterator[Detail]:
     for key, value in error.trailing_metadata() or ():
-        if key == DETAILS and isinstance(value, bytes):
+        if key == headers.STATUS_DETAILS and isinstance(value, bytes):
             with suppress(DecodeError):
                 for packed in Status.FromString(value).details:
                     if packed.Unpack(detail := kind()):

@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 import grpc
 
+from amends._shared.headers import REVEAL
 from amends._shared.inputs import clean, expand_home, parse_bool, variable
 from amends._shared.tls.certificates import read_certificates
 from amends._shared.tls.files import TOKEN_LIMIT_BYTES, TlsMaterial, WatchedFiles, server_credentials, watch_tls
@@ -60,7 +61,7 @@ class Credentials:
         self._tls = True if ca_file or cert_file else tls
         self._paths = (expand_home(ca_file or ""), expand_home(cert_file or ""), expand_home(key_file or ""))
         self._files = watch_tls(*self._paths)
-        self._headers = (("amends-reveal", "true"),) if reveal else ()
+        self._headers = ((REVEAL, "true"),) if reveal else ()
         self._authorization = _authorization(token, expand_home(token_file or ""))
 
     @classmethod

@@ -34,10 +34,7 @@ SILENCE_S = 0.5
 """A server that has sent nothing for this long may be frozen, so new requests avoid its stream."""
 MAX_STREAM_BYTES = 1_000_000
 """nginx applies `client_max_body_size`, 1 MiB by default, to the sum of a stream's frames."""
-CALL_STREAM_HEADER = "amends-call-stream"
 SMALL_REQUEST_BYTES = 128 << 10
-SMALL_REQUEST_HEADER = "amends-small-request"
-"""Marks a unary request of at most `SMALL_REQUEST_BYTES`, which a coordinator then reads ahead of large ones."""
 STATUS_CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
 
 ItemT = TypeVar("ItemT")

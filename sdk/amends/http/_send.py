@@ -17,6 +17,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from amends._client.effect import database_writes_of
 from amends._inference.started_work import note_application
+from amends._shared.headers import ACTION_KEY_AGE, KEY_AGE
 from amends.http import _exchange
 from amends.http._options import DEADLINE_HEADER, HTTPX_OPTIONS, KEY_HEADER, SAFE_METHODS, SendOptions, check
 from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url
@@ -33,7 +34,6 @@ REPLY_SHARE, MAX_REPLY_S = 0.1, 0.5
 CONNECT_SHARE = 0.9
 """A connection attempt times out before the exchange does, so that the request counts as not sent."""
 
-KEY_AGE, ACTION_KEY_AGE = "amends-key-age-ms", "amends-action-key-age-ms"
 
 _propagator = TraceContextTextMapPropagator()
 _lock = threading.Lock()

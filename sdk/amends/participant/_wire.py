@@ -19,6 +19,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
+from amends._shared import headers
 from amends._shared.metadata import fit_metadata
 from amends.participant.errors import OutcomeUnknownError, Rejected, TryLater
 
@@ -31,13 +32,8 @@ REASON_LIMIT_BYTES = 256
 METADATA_LIMIT_BYTES = 1024
 MAX_RETRY_DELAY = timedelta(days=365)  # timedelta.max does not fit a protobuf Duration
 
-EXECUTED_TRAILER = "amends-executed"
-SEALED_TRAILER = "amends-sealed"
-CHECKED_TRAILER = "amends-row-checked"
-ABORT_TRAILER = "amends-abort-bin"
-DETAILS_TRAILER = "grpc-status-details-bin"
 CHECKED_SUFFIX = ".checked"
-"""Ends an instance id. It replaces `CHECKED_TRAILER`, which a server without a step interceptor never sends."""
+"""Ends an instance id. It replaces `headers.ROW_CHECKED`, which a server without a step interceptor never sends."""
 
 Pair: TypeAlias = tuple[str, str | bytes]
 Trailers: TypeAlias = tuple[Pair, ...]
@@ -58,7 +54,7 @@ def status(code: grpc.StatusCode, text: str, trailers: Trailers = (), detail: Me
     if detail is not None:
         details = status_pb2.Status(code=code.value[0], message=text)
         details.details.add().Pack(detail)
-        trailers = (*trailers, (DETAILS_TRAILER, details.SerializeToString()))
+        trailers = (*trailers, (headers.STATUS_DETAILS, details.SerializeToString()))
     return Refusal(code=code, text=text, trailers=trailers)
 
 
@@ -69,7 +65,7 @@ def rejected(refusal: Rejected, *, participant: str) -> Refusal:
     if len(info.metadata) < len(refusal.metadata):
         log.warning("dropped entries of a rejection's metadata to stay within %d bytes", METADATA_LIMIT_BYTES)
     text = _cut_message(refusal.message, TEXT_LIMIT_BYTES // 2) if info.metadata else refusal.message
-    return status(refusal.code, text, ((SEALED_TRAILER, "1"),) if refusal.sealed else (), info)
+    return status(refusal.code, text, ((headers.SEALED, "1"),) if refusal.sealed else (), info)
 
 
 def try_later(refusal: TryLater) -> Refusal:
@@ -78,7 +74,7 @@ def try_later(refusal: TryLater) -> Refusal:
     if refusal.retry_after is not None:
         info = error_details_pb2.RetryInfo()
         info.retry_delay.FromTimedelta(min(max(refusal.retry_after, timedelta()), MAX_RETRY_DELAY))
-    return status(grpc.StatusCode.UNAVAILABLE, refusal.message, ((EXECUTED_TRAILER, "no"),), info)
+    return status(grpc.StatusCode.UNAVAILABLE, refusal.message, ((headers.EXECUTED, "no"),), info)
 
 
 def aborted(text: str) -> Refusal:
@@ -98,7 +94,7 @@ def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
     pairs, dropped = list(trailers), list[Pair]()
     if _size(text, pairs) > TRAILERS_LIMIT_BYTES:
         text = _cut_message(text)
-        pairs = [(key, _cut_details(value, text) if key == DETAILS_TRAILER else value) for key, value in pairs]
+        pairs = [(key, _cut_details(value, text) if key == headers.STATUS_DETAILS else value) for key, value in pairs]
     while _size(text, pairs) > TRAILERS_LIMIT_BYTES:
         dropped.append(max(pairs, key=_drop_order))
         pairs.remove(dropped[-1])
@@ -109,7 +105,7 @@ def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
 
 def error_reason(error: grpc.aio.AioRpcError) -> str:
     """Return the `ErrorInfo.reason` of an error, or "" if it has no readable one."""
-    details = next((value for key, value in error.trailing_metadata() or () if key == DETAILS_TRAILER), None)
+    details = next((value for key, value in error.trailing_metadata() or () if key == headers.STATUS_DETAILS), None)
     info = error_details_pb2.ErrorInfo()
     with suppress(DecodeError):
         if isinstance(details, bytes) and any(
@@ -150,4 +146,4 @@ def _size(text: str, trailers: Iterable[Pair]) -> int:
 
 def _drop_order(pair: Pair) -> tuple[bool, bool, int]:
     """The handler's own trailers go first, largest first; then the status details."""
-    return not pair[0].startswith("amends-"), pair[0] != DETAILS_TRAILER, len(pair[1])
+    return not pair[0].startswith("amends-"), pair[0] != headers.STATUS_DETAILS, len(pair[1])

@@ -12,7 +12,7 @@ from alembic.operations import Operations
 from sqlalchemy import NullPool, create_engine
 
 from amends import Committed, Compensated, ParticipantServer, Saga, Service
-from amends._shared.batching import SMALL_REQUEST_HEADER
+from amends._shared import headers
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
@@ -215,7 +215,7 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
         send, large = SagaServiceStub(channel).StartSaga, pb.StartSagaRequest(input={"value": bytes(size)})
         burst = asyncio.gather(*(send(large) for _ in range(30)))
         await began.wait()
-        await send(pb.StartSagaRequest(), metadata=[(SMALL_REQUEST_HEADER, "1")], timeout=30)
+        await send(pb.StartSagaRequest(), metadata=[(headers.SMALL_REQUEST, "1")], timeout=30)
         await SagaServiceStub(other).StartSaga(pb.StartSagaRequest(), timeout=30)
         finish.set()
         assert all(response.started for response in await burst), "a node that reads them all refuses some"

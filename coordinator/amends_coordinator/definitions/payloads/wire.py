@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
+from amends._shared import headers
 from amends._shared.payloads.marks import (
-    HEADER,
     HEADER_LIMIT_BYTES,
     detach,
     header_of,
@@ -50,7 +50,7 @@ def request_to_send(request: bytes, kind: Descriptor) -> tuple[bytes, Metadata]:
     """Return a request's bytes and the header with its marks. Every attempt gets the same result (S2)."""
     value, table = detached(request, kind)
     header = "" if table is None else header_of(table)
-    return (value, ((HEADER, header),)) if 0 < len(header) <= HEADER_LIMIT_BYTES else (request, ())
+    return (value, ((headers.MARKS, header),)) if 0 < len(header) <= HEADER_LIMIT_BYTES else (request, ())
 
 
 def comparable(kind: Descriptor, value: bytes) -> bytes:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends._shared import headers
 from amends_coordinator.core.barrier import barrier_terms, mark_barrier_missing
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.guards import abort_applies
@@ -217,8 +218,8 @@ def _key_ages(intent: Intent, action: Intent, now: Instant) -> Metadata:
     """Tell a participant the age of each key that was used before. Its own clock may differ from the ledger's."""
     if intent is action and intent.attempt == 1:
         return ()
-    ages = [] if intent is action else [("amends-action-key-age-ms", action)]
-    ages += [("amends-key-age-ms", intent)] if intent.attempt > 1 else []
+    ages = [] if intent is action else [(headers.ACTION_KEY_AGE, action)]
+    ages += [(headers.KEY_AGE, intent)] if intent.attempt > 1 else []
     return tuple((name, str(max(0, now - each.created_time) // 1_000)) for name, each in ages)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from amends._shared import headers
 from amends.v1 import operator_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.principals import Role
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import FoundLetter, Ledger, StoredSaga
 
 
-CLAIM_KEY = "amends-actor"
 HOLD_LIMIT = 1_000
 
 
@@ -273,9 +273,9 @@ def command_actor(checks: Checks, request: _Command, context: Context, *, reason
         checks.fault("reason", "is required for the audit log")
     checks.free_text("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
     claim = request.claimed_actor or next(
-        (str(value) for key, value in context.invocation_metadata() or () if key == CLAIM_KEY), ""
+        (str(value) for key, value in context.invocation_metadata() or () if key == headers.ACTOR), ""
     )
-    checks.free_text("claimed_actor" if request.claimed_actor else CLAIM_KEY, claim, limit_bytes=CLAIM_LIMIT_BYTES)
+    checks.free_text("claimed_actor" if request.claimed_actor else headers.ACTOR, claim, limit_bytes=CLAIM_LIMIT_BYTES)
     return Actor(actor=actor_name(context), claimed_actor=claim, reason=request.reason)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from amends._shared.headers import MAX_RESPONSE_BYTES
 from amends._shared.threads import to_thread
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.audit import audit_entry
@@ -24,7 +25,7 @@ from amends_coordinator.grpc_api.mapping import (
 )
 from amends_coordinator.grpc_api.message_budget import request_age_s
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, LIMIT_KEY
+from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES
 from amends_coordinator.grpc_api.servicers.listing import ParticipantFilter, definition_page, saga_page, saga_query
 from amends_coordinator.grpc_api.servicers.operator_service import actor_name, command_actor
 from amends_coordinator.grpc_api.trace_context import trace_context
@@ -210,6 +211,6 @@ class SagaService:
 def _sender(context: Context) -> Sender:
     """Every SDK release that has dataclass payloads states its receive limit."""
     headers = dict(iter(context.invocation_metadata() or ()))
-    if LIMIT_KEY in headers:
+    if MAX_RESPONSE_BYTES in headers:
         return Sender.SDK
     return Sender.PYTHON if "grpc-python" in str(headers.get("user-agent")) else Sender.OTHER

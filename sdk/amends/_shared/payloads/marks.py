@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from amends._shared import headers
 from amends._shared.payloads.rules import class_rules, field_rule, is_ambiguous, is_repeated, value_field
 from amends.v1.payload_marks_pb2 import MarkedPayload, MarksTable, PayloadMarks
 
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound=Message)
 
-HEADER = "amends-marks"
 HEADER_LIMIT_BYTES = 2_048
 """Marks that need a longer header stay in the request."""
 TABLE_LIMIT_BYTES = 16 << 20
@@ -142,7 +142,7 @@ def table_in_header(header: str) -> MarksTable:
     try:
         return MarksTable.FromString(zlib.decompressobj().decompress(base64.b64decode(header), TABLE_LIMIT_BYTES))
     except (ValueError, zlib.error, DecodeError) as error:
-        raise ValueError(f"the {HEADER} header is malformed") from error
+        raise ValueError(f"the {headers.MARKS} header is malformed") from error
 
 
 def table_in_any(payload: AnyMessage) -> MarksTable | None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from amends._shared import headers
 from amends._shared.payloads.reading import UnreadableFieldError, holds
-from amends.participant.context import IF_UNRECORDED, POLL_UNTIL, REJECTED_IF, REPLAY, StoredAction
+from amends.participant.context import StoredAction
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -17,28 +18,28 @@ if TYPE_CHECKING:
 
 def is_replay(step: StepContext) -> bool:
     """Return whether an action only asks for its stored reply and must not run."""
-    return step.header(REPLAY) is not None
+    return step.header(headers.REPLAY) is not None
 
 
 def is_known_to_have_happened(step: StepContext) -> bool:
     """Return whether the coordinator knows that a compensation's action happened."""
-    return step.header(IF_UNRECORDED) is not None
+    return step.header(headers.IF_UNRECORDED) is not None
 
 
 def may_undo_unrecorded(step: StepContext) -> bool:
     """Return whether a compensation may run although the barrier has no record of its action."""
-    return step.header(IF_UNRECORDED) == "undo"
+    return step.header(headers.IF_UNRECORDED) == "undo"
 
 
 def was_declined(step: StepContext, action: Row) -> bool:
     """Return whether a stored response matches the step's `rejected_if`."""
-    return _test(step.header(REJECTED_IF), action) is True
+    return _test(step.header(headers.REJECTED_IF), action) is True
 
 
 def is_provisional(step: StepContext, action: Row) -> bool:
     """Return whether the coordinator repeats an action to get another response than the stored one."""
     try:
-        return was_declined(step, action) or _test(step.header(POLL_UNTIL), action) is False
+        return was_declined(step, action) or _test(step.header(headers.POLL_UNTIL), action) is False
     except (UnknownFieldError, UnreadableFieldError):
         return False  # a replay is always safe
 

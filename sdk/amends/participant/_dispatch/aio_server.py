@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 import grpc
 from google.protobuf.message import Message
 
-from amends._shared.batching import CALL_STREAM_HEADER
+from amends._shared import headers
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch.call import GRPC_PREFIX, Call, Executor, ReceivedRequest, ServedMethod, served_method
@@ -21,7 +21,7 @@ from amends.participant._dispatch.error_masking import failing_handler, mask_err
 from amends.participant._dispatch.handler_contexts import ContextInThread
 from amends.participant._dispatch.step_calls import StepCalls, doubt_of_status, log
 from amends.participant._guards import Verdict
-from amends.participant.context import SAGA_ID, by_key, current_step
+from amends.participant.context import by_key, current_step
 from amends.participant.errors import NotInStep
 
 if TYPE_CHECKING:
@@ -123,15 +123,15 @@ def _step_handler(
         if method.sync:
             executor: Executor = _PoolExecutor(threads, ContextInThread(context))
         else:
-            executor = Executor(cast("Context", _BoundedContext(context)) if SAGA_ID in metadata else context)
+            executor = Executor(cast("Context", _BoundedContext(context)) if headers.SAGA_ID in metadata else context)
         call = Call(method, metadata, request, message, executor)
         verdict = await calls.answer(call)
         text, trailers = call.trailers(verdict)
-        if (offer := metadata.get(CALL_STREAM_HEADER)) and offer == calls.streaming_instance_id:
-            trailers = (*trailers, (CALL_STREAM_HEADER, offer))
+        if (offer := metadata.get(headers.CALL_STREAM)) and offer == calls.streaming_instance_id:
+            trailers = (*trailers, (headers.CALL_STREAM, offer))
         context.set_trailing_metadata(trailers)
         if not isinstance(verdict, wire.Refusal):
-            if SAGA_ID in metadata:
+            if headers.SAGA_ID in metadata:
                 context.set_details("")  # the coordinator ignores a message with OK, and a long one would overflow
             return method.response.FromString(verdict.response)
         try:

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import DecodeError, Message
 
+from amends._shared import headers
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop
 from amends.participant._guards import Verdict
-from amends.participant.context import ACTION_TARGET, IF_UNRECORDED, SAGA_ID, StepContext
+from amends.participant.context import StepContext
 
 if TYPE_CHECKING:
     from amends.participant._dispatch.handler_contexts import HandlerContext
@@ -110,9 +111,9 @@ class Call(NamedTuple):
             text, trailers = verdict.text, (*trailers, *verdict.trailers)
         else:
             if verdict.abort_reason is not None:
-                trailers = (*trailers, (wire.ABORT_TRAILER, verdict.abort_reason))
+                trailers = (*trailers, (headers.ABORT, verdict.abort_reason))
             if verdict.unguarded:
-                trailers = (*trailers, (wire.SEALED_TRAILER, "0"))
-            if IF_UNRECORDED in self.metadata and self.metadata.get(ACTION_TARGET) == "other":
-                trailers = (*trailers, (wire.CHECKED_TRAILER, "1"))
-        return wire.fit(text, trailers) if (text or trailers) and SAGA_ID in self.metadata else (text, trailers)
+                trailers = (*trailers, (headers.SEALED, "0"))
+            if headers.IF_UNRECORDED in self.metadata and self.metadata.get(headers.ACTION_TARGET) == "other":
+                trailers = (*trailers, (headers.ROW_CHECKED, "1"))
+        return wire.fit(text, trailers) if (text or trailers) and headers.SAGA_ID in self.metadata else (text, trailers)

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias
 import grpc
 from google.protobuf.message import DecodeError
 
-from amends._shared.batching import CALL_STREAM_HEADER, CAPACITY, FRAME_BYTES, STATUS_CODES, ServerStream
+from amends._shared.batching import CAPACITY, FRAME_BYTES, STATUS_CODES, ServerStream
+from amends._shared.headers import CALL_STREAM
 from amends._shared.tracing import outside_trace
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from amends.participant._dispatch.local_calls import Serve
 
 OPEN_CALLS = f"/{pb.DESCRIPTOR.services_by_name['CallStreamService'].full_name}/OpenCalls"
-NOT_INHERITED = frozenset({CALL_STREAM_HEADER, "traceparent", "tracestate", "baggage"})
+NOT_INHERITED = frozenset({CALL_STREAM, "traceparent", "tracestate", "baggage"})
 FIELD_OVERHEAD_BYTES = 32
 MAX_TIMEOUT_S = 86_400.0
 _NO_FRAMES: tuple[bytes, ...] = ()
@@ -68,7 +69,7 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
 
     async def _open(self, _: object, context: Context) -> AsyncIterator[bytes]:
         """Serve a stream, which writes its own frames. gRPC's instrumentation accepts only a generator here."""
-        if (CALL_STREAM_HEADER, self._instance_id()) not in pairs_of(context.invocation_metadata()):
+        if (CALL_STREAM, self._instance_id()) not in pairs_of(context.invocation_metadata()):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "the call stream is for another instance")
         try:
             with outside_trace():  # each call has its own trace

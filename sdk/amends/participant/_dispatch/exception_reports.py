@@ -13,12 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
+from amends._shared import headers
 from amends._shared.tracing import exception_message, record_exception, wants_exception_details
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch.tracing import server_span
 
-EXCEPTION_TRAILER = "amends-exception-bin"
 MESSAGE_LIMIT_BYTES = 500
 FRAME_LIMIT_BYTES = 300
 FRAME_COUNT = 3
@@ -47,7 +47,7 @@ class ExceptionReporter:
         refusal = wire.masked(source, error)
         if self.participant not in tuple(DEV_INSTANCES.values()):  # another thread may change it
             return refusal
-        return replace(refusal, trailers=((EXCEPTION_TRAILER, _summary(error)),))
+        return replace(refusal, trailers=((headers.EXCEPTION, _summary(error)),))
 
 
 def _summary(error: BaseException) -> bytes:

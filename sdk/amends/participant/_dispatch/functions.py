@@ -21,8 +21,8 @@ from amends._definition.functions import FunctionStep
 from amends._definition.methods import Call
 from amends._definition.payloads import Reading, codec_of, from_message, to_message
 from amends._definition.unused_calls import unused_calls
+from amends._shared import headers
 from amends._shared.payloads.marks import (
-    HEADER,
     attach,
     has_undeclared_field,
     marks_of,
@@ -245,7 +245,7 @@ def _current_step() -> StepContext | None:
 
 def _with_marks(message: Message) -> Message:
     step = _current_step()
-    if step is not None and not step.state.marks_attached and (header := step.header(HEADER)):
+    if step is not None and not step.state.marks_attached and (header := step.header(headers.MARKS)):
         attach(message, table_in_header(header))
     return message
 

@@ -27,7 +27,8 @@ from amends._definition.options import Guarantee
 from amends._definition.payloads import codec_of
 from amends._inference.code_analysis import may_use, may_use_through, reads_last_argument
 from amends._inference.missing_responses import may_skip_on_none
-from amends._shared.payloads.marks import HEADER, attach, split_accepted_request, table_in_header
+from amends._shared import headers
+from amends._shared.payloads.marks import attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
 from amends.participant._guards import Decided
 from amends.participant.context import ActionTarget, current_step
@@ -219,7 +220,7 @@ def _completed(both: Any, step: StepContext) -> Any:
     """Build the request that the coordinator would have sent with the response."""
     assert step.state.stored_action is not None
     response, accepted = split_accepted_request(step.state.stored_action.response, both.action_response.DESCRIPTOR)
-    if header := step.header(HEADER):
+    if header := step.header(headers.MARKS):
         attach(both, table_in_header(header))
     step.state.marks_attached = True
     both.action_response.SetInParent()
