@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, cast
 import grpc
 
 from amends._inference.database_writes import EarlierAttempts
+from amends._shared.headers import REPLAY
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch import django_connections
@@ -47,7 +48,6 @@ from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
 from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant.context import (
-    REPLAY,
     Direction,
     ServedCall,
     StepContext,
