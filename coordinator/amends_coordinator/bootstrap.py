@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from amends_coordinator.node import EventCallback
-    from amends_coordinator.telemetry.exports import Exports
+    from amends_coordinator.telemetry.exporters import Exports
 
 __all__ = [
     "Announcement",
@@ -290,7 +290,7 @@ def _open_exports(settings: Settings, *, embedded: bool) -> Exports | None:
         _log.warning(names.OTEL_IGNORED, **{names.VARIABLE: variable, names.REASON: reason})
     if not config.enabled:
         return None
-    from amends_coordinator.telemetry.exports import ExportError, Exports
+    from amends_coordinator.telemetry.exporters import ExportError, Exports
 
     # An application's workers share their settings. Under one name, their counters would overwrite each other.
     name = f"{settings.node_name or socket.gethostname()}-{os.getpid()}" if embedded else settings.node_name

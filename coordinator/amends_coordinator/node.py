@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.settings import Settings
     from amends_coordinator.telemetry.event_feed import FeedEvent
-    from amends_coordinator.telemetry.exports import Exports
+    from amends_coordinator.telemetry.exporters import Exports
 
     EventCallback: TypeAlias = Callable[[FeedEvent], None]
 

@@ -25,11 +25,11 @@ from amends_coordinator.core.model.client import AddStep, ClientSession, KeepAli
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Saga
-from amends_coordinator.engine.byte_semaphore import ByteSemaphore
 from amends_coordinator.engine.hashing import RECIPE, input_hash
+from amends_coordinator.engine.memory.byte_semaphore import ByteSemaphore
 from amends_coordinator.ports.engine import SagaBusyError, StoppingError, UnknownSagaError
 from amends_coordinator.ports.ledger import NewSaga
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, ROW_BYTES, saga_bytes, step_bytes
+from amends_coordinator.sizes import LARGE_BYTES, ROW_BYTES, saga_bytes, step_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,7 +17,7 @@ from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger import NewSaga
-from amends_coordinator.ports.ledger.sizes import state_bytes
+from amends_coordinator.sizes import state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

@@ -18,7 +18,7 @@ from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.engine import StoppingError, TooManyWatchersError, UnknownSagaError
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, StoredSaga
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Generator

@@ -24,7 +24,7 @@ from weakref import WeakValueDictionary
 
 from amends._shared import headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
-from amends_coordinator.engine.byte_semaphore import ByteSemaphore
+from amends_coordinator.engine.memory.byte_semaphore import ByteSemaphore
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.core.restore import resume_paused
 from amends_coordinator.ports.ledger import Claimed, Write
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -10,7 +10,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger import claims
 from amends_coordinator.ledger.sql.write import decision_queue, tasks
 from amends_coordinator.ports.ledger import ClaimQuota
-from amends_coordinator.ports.ledger.sizes import saga_bytes
+from amends_coordinator.sizes import saga_bytes
 from tests.conformance.ledger.test_holds import RESTORE, audit
 from tests.support.ledger.sagas import after, intent, new, saga
 

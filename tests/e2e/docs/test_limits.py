@@ -13,7 +13,7 @@ from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
 from amends_coordinator.definitions.validation import durations, flow, step_order
 from amends_coordinator.engine import client_driven
-from amends_coordinator.engine.execution import responses, size_limits
+from amends_coordinator.engine.memory import responses, size_limits
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api import (
     errors,
@@ -25,8 +25,8 @@ from amends_coordinator.grpc_api import (
     validation,
 )
 from amends_coordinator.grpc_api.servicers import operator_service, static_requests, statistics
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 from amends_coordinator.settings import Settings
+from amends_coordinator.sizes import LARGE_BYTES
 from tests.support.docs.pages import DOCS
 
 PAGE = (DOCS / "reference" / "limits.md").read_text("utf-8")

@@ -12,7 +12,7 @@ from amends.v1.saga_pb2 import Intent, Saga
 from amends.v1.saga_service_pb2 import ExecuteStepRequest
 from amends_coordinator.core.model.client import AddedStep, AddStep
 from amends_coordinator.ledger.memory.watched import WatchedLedger
-from amends_coordinator.ports.ledger.sizes import saga_bytes
+from amends_coordinator.sizes import saga_bytes
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.client_driven import NamedSteps, RawClient, packed
 from tests.support.scenarios.sagas import Do, Undo

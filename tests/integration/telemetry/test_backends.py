@@ -13,7 +13,7 @@ import pytest
 from amends import Committed
 from amends_coordinator.settings import Settings, SettingsError
 from amends_coordinator.system import SystemClock
-from amends_coordinator.telemetry.exports import Exports
+from amends_coordinator.telemetry.exporters import Exports
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.samples import compiled_errand, failed_saga
 from tests.support.scenarios.coordinator import embedded_coordinator

@@ -8,7 +8,7 @@ import pytest
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.settings import Settings, SettingsError
 from amends_coordinator.system import SystemClock
-from amends_coordinator.telemetry.exports import Exports
+from amends_coordinator.telemetry.exporters import Exports
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.integration.telemetry.scenario import NO
 from tests.integration.telemetry.scrape import scrape
@@ -36,7 +36,7 @@ def otel(monkeypatch):
     for name in [name for name in os.environ if name.startswith("OTEL_")]:
         monkeypatch.delenv(name)
     # Shutdown then flushes everything even on a busy machine, so tests can assert that something was not sent.
-    monkeypatch.setattr("amends_coordinator.telemetry.exports.SHUTDOWN_BOUND_S", 15)
+    monkeypatch.setattr("amends_coordinator.telemetry.exporters.SHUTDOWN_BOUND_S", 15)
     set_variables(EXPORTER_OTLP_TIMEOUT="10000")
     return set_variables
 

@@ -11,7 +11,7 @@ from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.ports.engine import StartRequest
-from amends_coordinator.ports.ledger.sizes import saga_bytes
+from amends_coordinator.sizes import saga_bytes
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.support.engine.rig import LOST, stored, succeed
 from tests.support.scenarios.sagas import Do, Undo

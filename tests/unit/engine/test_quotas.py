@@ -13,8 +13,8 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.engine.execution import quotas
-from amends_coordinator.engine.execution.memory import MemoryBudget
 from amends_coordinator.engine.execution.quotas import QuotaReservation, Quotas
+from amends_coordinator.engine.memory.pools import MemoryBudget
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.ledger.waiting import quota_queue

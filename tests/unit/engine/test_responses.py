@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from amends import Retry, Saga
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import IntentState, Outcome, SagaState
-from amends_coordinator.engine.execution import responses
+from amends_coordinator.engine.memory import responses
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.support.scenarios.sagas import Do, Undo
 from tests.unit.engine.test_cluster import ACTOR, in_cluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from amends_coordinator.telemetry.exports import redact_headers
+from amends_coordinator.telemetry.exporters import redact_headers
 
 
 @pytest.mark.parametrize("headers", ["api-key s3cret", "a=b,api-key s3cret", "api-key=s3cret=", "api-key s3cret,a=b"])

@@ -12,9 +12,9 @@ from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import patience_us
 from amends_coordinator.engine.execution.quotas import queued_us, quota_name
 from amends_coordinator.engine.execution.requests import service_of
-from amends_coordinator.engine.execution.responses import Route
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
+from amends_coordinator.engine.memory.responses import Route
 from amends_coordinator.ports.participants import FULL
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable

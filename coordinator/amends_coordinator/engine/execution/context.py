@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.engine.execution.heartbeats import Heartbeats
 from amends_coordinator.engine.execution.holds import ActiveHolds
-from amends_coordinator.engine.execution.idle_sagas import IdleSagas
-from amends_coordinator.engine.execution.memory import MemoryBudget
 from amends_coordinator.engine.execution.pauses import PauseDetector
-from amends_coordinator.engine.execution.responses import ResponseLimiter
-from amends_coordinator.engine.execution.size_limits import SizeLimits
 from amends_coordinator.engine.execution.uptime import UptimeTracker
+from amends_coordinator.engine.memory.idle_sagas import IdleSagas
+from amends_coordinator.engine.memory.pools import MemoryBudget
+from amends_coordinator.engine.memory.responses import ResponseLimiter
+from amends_coordinator.engine.memory.size_limits import SizeLimits
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision

@@ -32,7 +32,7 @@ from amends_coordinator.engine.execution.quotas import pending_quota_names
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.engine.execution.submissions import Submission, Submissions
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
-from amends_coordinator.ports.ledger.sizes import state_bytes
+from amends_coordinator.sizes import state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence

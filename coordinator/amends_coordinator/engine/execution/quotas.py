@@ -30,12 +30,12 @@ from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import waits_only_for_calls, waits_while_participant_replies
 from amends_coordinator.definitions.errors import PayloadError
-from amends_coordinator.engine.execution.memory import GROWTH_BEFORE_LEAVING
 from amends_coordinator.engine.execution.requests import service_of
+from amends_coordinator.engine.memory.pools import GROWTH_BEFORE_LEAVING
 from amends_coordinator.ports.ledger import ClaimQuota
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, state_bytes
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason, quota_queue
 from amends_coordinator.ports.participants import FULL
+from amends_coordinator.sizes import LARGE_BYTES, state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.execution.memory import MemoryBudget, Pool
     from amends_coordinator.engine.execution.uptime import UptimeTracker
+    from amends_coordinator.engine.memory.pools import MemoryBudget, Pool
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import StoredSaga
     from amends_coordinator.ports.participants import Directory

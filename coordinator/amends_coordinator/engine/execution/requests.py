@@ -28,7 +28,7 @@ from amends_coordinator.ports.participants import CallRequest, Directory
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.execution.size_limits import SizeLimits
+    from amends_coordinator.engine.memory.size_limits import SizeLimits
     from amends_coordinator.engine.settings import EngineSettings
 
 

@@ -27,7 +27,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     Write,
 )
-from amends_coordinator.ports.ledger.sizes import state_bytes
+from amends_coordinator.sizes import state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

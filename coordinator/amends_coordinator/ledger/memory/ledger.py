@@ -35,8 +35,8 @@ from amends_coordinator.ports.ledger import (
     WriteRefusedError,
 )
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
-from amends_coordinator.ports.ledger.sizes import saga_bytes
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
+from amends_coordinator.sizes import saga_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""Measures stored sagas without loading them, as `ports.ledger.sizes` measures loaded ones."""
+"""Measures stored sagas without loading them, as `amends_coordinator.sizes` measures loaded ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.read.payloads import size_of
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, ROW_BYTES
+from amends_coordinator.sizes import LARGE_BYTES, ROW_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -10,7 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from amends_coordinator.ports.ledger import NewSaga
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.ports.ledger import Write
-from amends_coordinator.ports.ledger.sizes import state_bytes
+from amends_coordinator.sizes import state_bytes
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
+from amends_coordinator.sizes import LARGE_BYTES
 
 LEAST_CALL_COUNT = 64
 """One fan-out at its highest concurrency never waits."""

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.client import ClientPlan
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, added_step_bytes, state_bytes
+from amends_coordinator.sizes import LARGE_BYTES, added_step_bytes, state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable

@@ -29,9 +29,9 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExport
 
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.adapter import ExportingTelemetry
 from amends_coordinator.telemetry.aggregation import LocalAggregates
 from amends_coordinator.telemetry.config import is_loopback
-from amends_coordinator.telemetry.exporting import ExportingTelemetry
 from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from amends_coordinator.telemetry.tracing import SagaTraces
 

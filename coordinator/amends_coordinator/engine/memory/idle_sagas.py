@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from amends_coordinator.core.model.ids import SagaId
-    from amends_coordinator.engine.execution.memory import MemoryBudget, Pool
+    from amends_coordinator.engine.memory.pools import MemoryBudget, Pool
 
 SLOT_FRACTION = 0.25
 """The fraction of `max_running_sagas` that idle sagas may use. The rest is left to sagas that have work."""

@@ -1,0 +1,1 @@
+"""Bounds the memory of a node."""
