@@ -65,7 +65,7 @@ test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name
 
 .PHONY: test-fast
 test-fast: $(VENV)/.ready ## Run the quick unit and model tests
-	@$(PYTEST) --tier=fast $(if $(filter -m% -k%,$(ARGS)),,-o testpaths="tests/unit tests/model") $(ARGS)
+	@$(PYTEST) --tier=fast $(if $(filter -m% -k%,$(ARGS)),,--suite=unit --suite=model) $(ARGS)
 
 .PHONY: test-slow
 test-slow: $(VENV)/.ready ## Run the slow tests, with a fixed sample of each large sweep
@@ -92,7 +92,7 @@ coverage: $(VENV)/.ready ## Run all but the slow tests, and write a coverage rep
 
 .PHONY: conformance
 conformance: $(VENV)/.ready ## Test the ledger, barrier and outbox on every database and session type
-	@$(PYTEST) tests/conformance $(ARGS)
+	@$(PYTEST) --suite=conformance $(ARGS)
 
 .PHONY: check
 check: check-style check-types check-imports check-protos check-fresh check-tidy ## Run all static checks
@@ -196,7 +196,7 @@ agent-trees: $(VENV)/.ready ## Run 1,000 seeded ADK agent trees with pauses, fai
 .PHONY: drain
 drain: $(VENV)/.ready ## Drain COUNT=5000 dead letters with one command at RATE=50 per second
 	@DRAIN_COUNT=$(or $(COUNT),5000) DRAIN_RATE=$(or $(RATE),50) $(RUN)/python -m pytest -q --show-capture=no \
-		tests/integration/cli/test_outage_recovery.py -k drains
+		--suite=drain -m drain
 
 .PHONY: bench
 bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 takes about three minutes instead of nine

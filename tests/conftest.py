@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
 from types import FunctionType
 
 import pytest
@@ -18,23 +21,8 @@ from tests.support.processes import CHECKOUT
 # The installed project also registers this plugin by entry point. pytest loads it once.
 pytest_plugins = ("amends.testing.plugin",)
 
-SLOW_SUITES = ("tests/static/", "tests/e2e/benchmarks/", "tests/e2e/compatibility/", "tests/e2e/docs/")
-"""Every test in these folders is marked `slow`."""
-
-LEDGER_SUITES = ("tests/conformance/ledger/", "tests/integration/ledger/")
-"""A test in these folders is marked `slow` where it repeats on PostgreSQL."""
-
-SAMPLED_REPEATS = tuple(
-    f"tests/e2e/scenarios/test_{name}.py"
-    for name in ("abort_at_the_last_step", "abort_in_back_off", "operator_commands", "slow_participant")
-)
-"""A test in these files is `exhaustive` where it repeats on PostgreSQL. The other scenarios keep both databases."""
-
-PRODUCT_SUITES = ("tests/agents/", "tests/integration/langgraph_adapter/")
-"""Where a test in these folders multiplies its parameters, a few cases take every value. The rest are `exhaustive`."""
-
 SMALL_PRODUCT = 6
-"""A test with at most this many cases keeps them all."""
+"""A `sampled` test with at most this many cases keeps them all."""
 
 TIERS = {"fast": "not slow", "slow": "slow and not exhaustive", "exhaustive": "exhaustive"}
 """The marker expression of each `--tier`. Every test is in exactly one."""
@@ -56,17 +44,43 @@ def pytest_collection() -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=TIERS, help="run only this tier, unless -m, -k, --lf or a path is given")
+    repeated = {"action": "append", "default": [], "metavar": "MARKER"}
+    parser.addoption("--suite", **repeated, help="collect only modules that use this marker, unless a path is given")
+    parser.addoption("--without-suite", **repeated, help="do not collect modules that use this marker")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for marker in (*config.getoption("suite"), *config.getoption("without_suite")):
+        if not _modules_with(marker):
+            raise pytest.UsageError(f"unknown suite: no test module uses pytest.mark.{marker}")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Apply `--suite` and `--without-suite`. Unlike `-m`, they do not import the modules that they leave out.
+
+    That saves most of the collection time, and `make test-matrix` lacks the libraries that other modules import.
+    """
+    if any(collection_path in _modules_with(marker) for marker in config.getoption("without_suite")):
+        return True
+    wanted = [module for marker in config.getoption("suite") for module in _modules_with(marker)]
+    if not wanted or config.getoption("file_or_dir"):
+        return None
+    return None if any(module.is_relative_to(collection_path) for module in wanted) else True
+
+
+@cache
+def _modules_with(marker: str) -> list[Path]:
+    use = re.compile(rf"pytest\.mark\.{re.escape(marker)}\b")
+    return [path for path in Path(__file__).parent.rglob("test_*.py") if use.search(path.read_text("utf-8"))]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     _mark_products(items)
     for item in items:
-        is_on_postgresql = "postgresql" in item.name.partition("[")[2]
-        if is_on_postgresql and item.nodeid.startswith(SAMPLED_REPEATS):
-            item.add_marker(pytest.mark.exhaustive)
-        is_repeated = is_on_postgresql and item.nodeid.startswith(LEDGER_SUITES)
-        if is_repeated or item.nodeid.startswith(SLOW_SUITES) or item.get_closest_marker("exhaustive"):
+        if "postgresql" in item.name.partition("[")[2] and (repeat := item.get_closest_marker("repeat_tier")):
+            item.add_marker(repeat.args[0])
+        if item.get_closest_marker("exhaustive"):
             item.add_marker(pytest.mark.slow)
     if tier := _tier(config):
         config.option.markexpr = TIERS[tier]
@@ -75,7 +89,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _mark_products(items: list[pytest.Item]) -> None:
     tests = defaultdict(list)
     for item in items:
-        if item.nodeid.startswith(PRODUCT_SUITES) and not item.get_closest_marker("exhaustive"):
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("exhaustive"):
             tests[item.nodeid.partition("[")[0]].append(item)
     for cases in tests.values():
         if len(cases) > SMALL_PRODUCT:
@@ -89,8 +103,8 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> list[
     if not (type(obj) is FunctionType and (tier := _tier(collector.config))):  # isinstance would wake a lazy proxy
         return None
     marks = {mark.name for mark in (*getattr(obj, "pytestmark", ()), *collector.iter_markers())}
-    if "fault_matrix" not in marks or collector.nodeid.startswith(SLOW_SUITES + LEDGER_SUITES + PRODUCT_SUITES):
-        return None  # In those folders, a case's tier is known only after collection.
+    if "fault_matrix" not in marks or marks & {"repeat_tier", "sampled"}:
+        return None  # With those markers, a case's tier is known only after collection.
     own = next((name for name in ("exhaustive", "slow") if name in marks), "fast")
     return None if own == tier else []
 

@@ -1,8 +1,12 @@
-"""Silences ADK's notices about its own features."""
+"""Silences ADK's notices about its own features, and samples large parameter products."""
 
 import pytest
 
 from tests.agents.processes import ADK_WARNINGS
+
+
+def pytest_collectstart(collector):
+    collector.add_marker(pytest.mark.sampled)
 
 
 def pytest_itemcollected(item):

@@ -14,6 +14,8 @@ from tests.model.simulation.workload import Workload
 from tests.model.simulation.world import World
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.model
+
 
 def test_busy_is_reported_promptly_after_few_reads():
     async def main():

@@ -8,6 +8,8 @@ from amends_coordinator.core import client_driven, guards
 from amends_coordinator.core.model.states import FailurePolicy
 from tests.model.explore.client_driven import ClientScenario, explore_client
 
+pytestmark = pytest.mark.model
+
 CLIENT_RULES = (
     (guards, "is_current_driver", True, "S9"),
     (guards, "accepts_steps", True, "S10"),

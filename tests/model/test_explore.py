@@ -11,6 +11,8 @@ from tests.model.explore.scenarios import EVERYTHING, SAMPLE, SLICE, legal_order
 from tests.model.explore.shapes import Scenario
 from tests.model.explore.walks import random_walks
 
+pytestmark = pytest.mark.model
+
 SHARDS = 6
 MIN_STATES = 300_000
 MIXED = 24

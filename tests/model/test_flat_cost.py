@@ -19,6 +19,8 @@ from tests.model.answers import NOT_SENT, OK, REFUSED, UNKNOWN
 from tests.support.core.sagas import SECOND, at, retry, saga_of, saga_with, step
 from tests.support.work import counting_lines
 
+pytestmark = pytest.mark.model
+
 GROWTH_LIMIT = 1.2
 LONG_S = 1e6
 

@@ -26,6 +26,8 @@ from tests.model.explore.shapes import Scenario
 from tests.model.test_client_driven import CLIENT_RULES
 from tests.model.test_restored_clients import RESTORE_RULES
 
+pytestmark = pytest.mark.model
+
 KEY, NONE = Guarantee.KEY, Guarantee.NONE
 
 

@@ -10,6 +10,8 @@ from amends_coordinator.core.model.saga import IndexedIntents
 from tests.model.histories import History
 from tests.support.core.sagas import saga_of, step
 
+pytestmark = pytest.mark.model
+
 
 def loaded(saga):
     return replace(saga, intents=tuple(saga.intents), dead_letters=tuple(saga.dead_letters))

@@ -18,6 +18,8 @@ from tests.model.explore.rules import Move, violations
 from tests.model.explore.scenarios import legal_orders
 from tests.model.explore.shapes import TICK_US, Scenario, plan_of, step_of
 
+pytestmark = pytest.mark.model
+
 MAX_RECOVERY_EVENTS = 300
 ORDERS = st.one_of(st.sampled_from(legal_orders(length)) for length in range(3, 7))
 OPTIONS = st.builds(

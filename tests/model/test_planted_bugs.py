@@ -20,6 +20,8 @@ from amends_coordinator.core.transitions import IntentMove
 from tests.model.explore.explorer import Explorer
 from tests.model.explore.shapes import Scenario
 
+pytestmark = pytest.mark.model
+
 ONE_STEP = Scenario(shape="C", guarantee=Guarantee.KEY, arbitrary=True)
 Plant = Callable[[pytest.MonkeyPatch], None]
 

@@ -5,6 +5,8 @@ import pytest
 from amends_coordinator.core import guards, restore
 from tests.model.explore.restored_clients import RestoredScenario, explore_restored
 
+pytestmark = pytest.mark.model
+
 SCENARIO = RestoredScenario("E", 1)
 
 

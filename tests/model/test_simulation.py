@@ -10,6 +10,8 @@ from tests.model.simulation.__main__ import main
 from tests.model.simulation.simulation import FAULTS, simulate
 from tests.support.processes import CHECKOUT
 
+pytestmark = pytest.mark.model
+
 
 @pytest.mark.slow
 def test_invariants_hold_under_every_fault(capsys):

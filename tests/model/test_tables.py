@@ -20,6 +20,8 @@ from tests.model.answers import ANSWERS
 from tests.model.explore.explorer import explore
 from tests.model.explore.shapes import Scenario
 
+pytestmark = pytest.mark.model
+
 WRITTEN_BY_THE_LEDGER = {DeadLetterReason.UNREADABLE}
 """Reasons of dead letters that the core never opens."""
 

@@ -8,6 +8,8 @@ from google.protobuf.descriptor_pb2 import ServiceDescriptorProto
 from amends._definition.descriptors import unknown_methods
 from amends.v1 import annotations_pb2
 
+pytestmark = pytest.mark.unit
+
 
 def annotated(**names: str) -> ServiceDescriptorProto:
     """A service whose `Hold` has these names in its annotation."""

@@ -9,6 +9,8 @@ from amends._operator.bulk import BulkRun, OutdatedCoordinatorError
 from amends.testing import run
 from amends.v1 import operator_service_pb2 as pb
 
+pytestmark = pytest.mark.unit
+
 
 class SlowCoordinator:
     """Lists 1,000 dead letters and takes 100 ms for each command."""

@@ -19,6 +19,8 @@ from tests.support.scenarios.frames import RawResponse, message, raw_response_se
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+pytestmark = pytest.mark.unit
+
 LATE = RawResponse(late_s=0.6, body=message(b"here"), trailers=((b"grpc-status", b"0"),))
 
 

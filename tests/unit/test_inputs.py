@@ -31,6 +31,8 @@ from amends_coordinator.ledger.sql.encryption import load_keyring
 from amends_coordinator.participants_file import read_participants
 from amends_coordinator.settings import Settings, SettingsError
 
+pytestmark = pytest.mark.unit
+
 SAVES = {
     "bom": lambda text: text.encode("utf-8-sig"),
     "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),

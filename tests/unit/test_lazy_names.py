@@ -12,6 +12,8 @@ import pytest
 
 import amends
 
+pytestmark = pytest.mark.unit
+
 LIGHT = """\
 import sys
 import amends.v1.saga_pb2

@@ -12,6 +12,8 @@ from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from amends_coordinator.settings import SettingsError
 from tests.support.api.samples import files_of
 
+pytestmark = pytest.mark.unit
+
 LIMIT_BYTES = 32_768
 WHOLE = """
 [participants.bank]

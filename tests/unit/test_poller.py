@@ -6,6 +6,8 @@ import pytest
 
 from amends import SyncSagaClient
 
+pytestmark = pytest.mark.unit
+
 POLLER = "Exception in callback PollerCompletionQueue._handle_events()"
 
 

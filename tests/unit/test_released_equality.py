@@ -8,6 +8,8 @@ from amends import Committed, SagaFailure
 from amends.testing import Answer
 from amends_coordinator.core.model.states import Outcome
 
+pytestmark = pytest.mark.unit
+
 OK = Answer(outcome=Outcome.SUCCEEDED, status_code="OK")
 
 

@@ -8,6 +8,8 @@ import pytest
 
 from amends_coordinator.settings import Settings, SettingsError, is_loopback, misspelt
 
+pytestmark = pytest.mark.unit
+
 
 @pytest.fixture(autouse=True)
 def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,8 @@ import pytest
 from amends_coordinator import system
 from amends_coordinator.system import SystemClock, SystemIds
 
+pytestmark = pytest.mark.unit
+
 
 def test_saga_ids_sort_as_they_are_made() -> None:
     """UUIDv7: ids that are made later sort later, also within one millisecond."""

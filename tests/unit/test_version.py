@@ -10,6 +10,8 @@ from amends.cli.app import app
 from tests.support.processes import CHECKOUT
 from tests.support.release import extract_release
 
+pytestmark = pytest.mark.unit
+
 
 @pytest.mark.parametrize("path", ["deploy/Dockerfile", "deploy/helm/amends/Chart.yaml", "docs/guides/containers.md"])
 def test_chart_and_image_have_the_version(path):

@@ -14,6 +14,8 @@ from amends import Rejected, current_step
 from tests.support.barrier.stage import Answer, Stage, Step, staged, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
+pytestmark = pytest.mark.conformance
+
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 SAGAS = 8
 CALLS = 48

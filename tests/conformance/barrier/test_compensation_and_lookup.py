@@ -10,6 +10,8 @@ from amends import Rejected, current_step
 from tests.support.barrier.stage import Stage, Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
+pytestmark = pytest.mark.conformance
+
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 NOT_FOUND, FAILED_PRECONDITION = grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION
 

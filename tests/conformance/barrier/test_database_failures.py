@@ -17,6 +17,8 @@ from amends import Rejected
 from tests.support.barrier.stage import Held, Rig, Stage, Step, at_once, rig_at, staged, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
+pytestmark = pytest.mark.conformance
+
 OK, ABORTED, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
 

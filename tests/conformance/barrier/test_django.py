@@ -28,6 +28,8 @@ from tests.support.django_app import django_database, in_thread
 from tests.support.waiting import eventually
 from timeline.v1 import timeline_pb2 as pb
 
+pytestmark = pytest.mark.conformance
+
 OK, ABORTED, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
 

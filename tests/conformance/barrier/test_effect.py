@@ -11,6 +11,8 @@ from shop.payments.v1.payments_pb2 import AuthorizeResponse, VoidResponse
 from tests.support.barrier.django_rig import DjangoEffects
 from tests.support.barrier.effects import Rig
 
+pytestmark = pytest.mark.conformance
+
 MADE, VOIDED = AuthorizeResponse(authorization_id="auth-1"), VoidResponse()
 NO = grpc.StatusCode.FAILED_PRECONDITION
 

@@ -24,6 +24,8 @@ from shop.payments.v1.payments_pb2 import (
 )
 from tests.support.barrier.effects import AsyncPayments, Context, Rig, with_driver
 
+pytestmark = pytest.mark.conformance
+
 MADE = AuthorizeResponse(authorization_id="auth-1")
 
 Sessions = async_sessionmaker[Any]  # Any: any kind of session

@@ -17,6 +17,8 @@ from amends.barrier import EffectState
 from shop.payments.v1.payments_pb2 import AuthorizeRequest, AuthorizeResponse
 from tests.support.barrier.effects import AsyncPayments, Context, Ended, Rig, with_driver
 
+pytestmark = pytest.mark.conformance
+
 BOUND_S = 20.0
 MADE = AuthorizeResponse(authorization_id="auth-1")
 

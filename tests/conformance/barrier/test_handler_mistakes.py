@@ -11,6 +11,8 @@ from amends import Rejected, TryLater, barrier
 from tests.support.barrier.stage import EFFECTS, Stage, Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
+pytestmark = pytest.mark.conformance
+
 OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
 

@@ -12,7 +12,7 @@ from tests.support.barrier.stage import Rig, Step, called, staged
 from tests.support.scenarios.processes import Process
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.crash, pytest.mark.slow]
+pytestmark = [pytest.mark.crash, pytest.mark.slow, pytest.mark.conformance]
 
 STEP = Step(saga_id="s-1")
 

@@ -15,6 +15,8 @@ from amends import StepContext, barrier
 from amends.participant import step_context
 from tests.support.barrier.stage import Rig, Stage, Step, rig_at, staged
 
+pytestmark = pytest.mark.conformance
+
 STEP = Step(saga_id="s-1")
 
 

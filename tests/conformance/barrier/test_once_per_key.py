@@ -11,6 +11,8 @@ import pytest
 from tests.support.barrier.stage import Held, Stage, Step, staged
 from tests.support.waiting import eventually
 
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
+
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 
 

@@ -13,6 +13,8 @@ from amends import barrier
 from amends.barrier import statements
 from tests.support.barrier.stage import Rig, Stage, Step
 
+pytestmark = pytest.mark.conformance
+
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 NOT_FOUND = grpc.StatusCode.NOT_FOUND
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import grpc
+import pytest
 from sqlalchemy.orm import sessionmaker
 
 from amends import Rejected
 from tests.support.barrier.stage import Step, rig_at, staged, write_effect
+
+pytestmark = pytest.mark.conformance
 
 
 def decline(session):

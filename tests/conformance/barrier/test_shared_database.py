@@ -14,7 +14,7 @@ from tests.support.barrier.stage import Held, Step, make_tables, rig_at, staged
 from tests.support.pgbouncer import pgbouncer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.infrastructure
+pytestmark = [pytest.mark.infrastructure, pytest.mark.conformance]
 
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 STEP = Step(saga_id="s-1")

@@ -22,6 +22,8 @@ from tests.support.barrier.django_rig import django_rig_at
 from tests.support.barrier.function_steps import Held, Seat, process
 from tests.support.barrier.stage import Step, rig_at
 
+pytestmark = pytest.mark.conformance
+
 
 @pytest.fixture(
     params=[

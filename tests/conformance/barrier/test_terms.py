@@ -3,9 +3,12 @@
 import asyncio
 
 import grpc
+import pytest
 
 from tests.support.barrier.stage import Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
+
+pytestmark = pytest.mark.conformance
 
 OK = grpc.StatusCode.OK
 DECLINED = ("amends-rejected-if", '{"field":[1],"values":["no"]}')

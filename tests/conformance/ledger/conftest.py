@@ -14,6 +14,10 @@ from tests.support.ledger.rigs import MemoryRig, PostgresRig, Rig, SqliteRig, op
 ADAPTERS = ("memory", "sqlite", "postgresql")
 
 
+def pytest_collectstart(collector):
+    collector.add_marker(pytest.mark.repeat_tier("slow"))
+
+
 @pytest.fixture(params=ADAPTERS)
 def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Rig:
     match request.param:

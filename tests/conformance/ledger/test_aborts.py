@@ -15,6 +15,8 @@ from tests.support.ledger.commands import cause, entry, put, write
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import advanced, after, new, saga, stored
 
+pytestmark = pytest.mark.conformance
+
 SAGA = SagaId("order-1")
 RUNNING = saga("order-1")
 PASSED = replace(RUNNING, point_of_no_return_passed=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
@@ -11,6 +12,8 @@ from amends_coordinator.ports.ledger.waiting import from_column, quota_queue
 from tests.support.ledger.commands import cause, entry
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
+
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
 BANK = quota_queue("bank")
 

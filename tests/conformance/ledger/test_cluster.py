@@ -18,6 +18,8 @@ from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED
 from tests.support.ledger.rigs import MemoryRig, PostgresRig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
 
+pytestmark = pytest.mark.conformance
+
 PEER = "node-2"
 
 

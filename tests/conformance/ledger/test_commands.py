@@ -15,6 +15,8 @@ from tests.support.ledger.commands import entry, parked, put, retried, write
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, stored
 
+pytestmark = pytest.mark.conformance
+
 SAGA = SagaId("order-1")
 NOBODY: frozenset[SagaId] = frozenset()
 

@@ -21,6 +21,8 @@ from tests.support.ledger.sagas import DEFINITION, after, new, saga
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.conformance
+
 SAGAS = ("bad", "fine", "good", "worse", "worst")
 
 FILTERS = {

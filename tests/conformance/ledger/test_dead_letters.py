@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId
@@ -10,6 +11,8 @@ from amends_coordinator.ports.ledger import Ledger, LetterFilter
 from tests.support.ledger.commands import entry, letter, parked, put, retried, write
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import after, new, saga
+
+pytestmark = pytest.mark.conformance
 
 METHOD = "shop.v1.ShopService/Do"
 NOBODY: frozenset[SagaId] = frozenset()

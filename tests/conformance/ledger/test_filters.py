@@ -20,6 +20,8 @@ from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import DEFINITION, after, new, plan_of, saga, succeeded, write
 
+pytestmark = pytest.mark.conformance
+
 COUNT = 90
 LIMIT = 24
 NEWER = dataclasses.replace(DEFINITION, version=DefinitionVersion("1111111111111111"), created_time=after(1))

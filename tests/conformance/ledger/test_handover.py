@@ -13,6 +13,8 @@ from amends_coordinator.ports.ledger.waiting import quota_queue
 from tests.support.ledger.rigs import opened
 from tests.support.ledger.sagas import START, after, intent, new, saga, write
 
+pytestmark = pytest.mark.conformance
+
 LATER = after(10**9)
 HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, quota_queue("shop")
 

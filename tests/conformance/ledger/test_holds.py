@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from msgspec import structs
 
 from amends_coordinator.core.model.states import SagaState
@@ -9,6 +10,8 @@ from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
 from tests.support.ledger.commands import cause, entry, parked, put
 from tests.support.ledger.rigs import opened
 from tests.support.ledger.sagas import NODE, after, new, saga
+
+pytestmark = pytest.mark.conformance
 
 KEY = HoldKey(HoldScope.PARTICIPANT, "payments")
 HOLD = Hold(key=KEY, reason="maintenance", actor="operator", claimed_actor="", created_time=after(1))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant, SagaId
@@ -9,6 +10,8 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.sagas import after, full, new, saga, stored, write
+
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
 ALL = SagaFilter()
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import Ledger
 from tests.support.ledger.commands import cause, letter, parked, put
 from tests.support.ledger.sagas import after, intent, new, saga, succeeded, write
+
+pytestmark = pytest.mark.conformance
 
 ALL_OPEN = (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED)
 

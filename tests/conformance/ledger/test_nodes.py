@@ -21,6 +21,8 @@ from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, full, new, plan_of, saga, stored, write
 
+pytestmark = pytest.mark.conformance
+
 NEXT = NodeId("node-2")
 NOBODY: frozenset[SagaId] = frozenset()
 

@@ -1,11 +1,14 @@
 """Outcome counts and compensation times."""
 
+import pytest
 from msgspec.structs import replace
 
 from amends.v1.operator_service_pb2 import GetSagaStatisticsRequest
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.grpc_api.servicers.statistics import saga_statistics
 from tests.support.ledger.sagas import after, full, new, saga
+
+pytestmark = pytest.mark.conformance
 
 
 async def test_buckets_are_half_open_and_unfinished_sagas_count_at_any_age(ledger):

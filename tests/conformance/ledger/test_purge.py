@@ -14,6 +14,8 @@ from amends_coordinator.ports.ledger import InputHash, Ledger, NodeFencedError, 
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, after, full, new, saga, stored, succeeded, write
 
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
+
 LATER = after(1_000_000)
 HASH = InputHash(value=b"\x01hash", recipe="sha256-v1")
 

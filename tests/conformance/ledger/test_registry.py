@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.ports.ledger import InstanceRow, Ledger, ParticipantRow
 from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 from tests.support.ledger.commands import entry
 from tests.support.ledger.sagas import DEFINITION, after, new, saga
+
+pytestmark = pytest.mark.conformance
 
 SHOP = ParticipantRow(
     name="shop",

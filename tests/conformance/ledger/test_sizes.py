@@ -14,6 +14,8 @@ from amends_coordinator.sizes import saga_bytes
 from tests.conformance.ledger.test_holds import RESTORE, audit
 from tests.support.ledger.sagas import after, intent, new, saga
 
+pytestmark = pytest.mark.conformance
+
 SHAPES = {
     "input": {"input": b"x" * 80_000},
     "response": {"intents": (replace(intent("reserve"), response=b"x" * 80_000),)},

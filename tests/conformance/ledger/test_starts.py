@@ -12,6 +12,8 @@ from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
 from amends_coordinator.ports.ledger import Ledger, Started, WriteRefusedError
 from tests.support.ledger.sagas import advanced, after, intent, new, saga, stored, write
 
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
+
 SAGA = SagaId("order-1")
 
 

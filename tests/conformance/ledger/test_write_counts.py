@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.ports.ledger import Ledger
 from tests.support.ledger.rigs import Rig
 from tests.support.ledger.sagas import after, new, saga, write
+
+pytestmark = pytest.mark.conformance
 
 
 async def test_write_count_equals_version(ledger: Ledger) -> None:

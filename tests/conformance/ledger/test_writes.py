@@ -25,6 +25,8 @@ from tests.support.ledger.sagas import (
     write,
 )
 
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
+
 SAGA = SagaId("order-1")
 
 

@@ -15,6 +15,8 @@ from amends.outbox.tables import RELAY
 from tests.conformance.outbox.rigs import QUICK, Rig, texts
 from tests.support.waiting import eventually, pause
 
+pytestmark = pytest.mark.conformance
+
 KEYS = ("a", "b", "c", "d", "e")
 EVENTS_PER_KEY = 12
 OPTIONS = replace(

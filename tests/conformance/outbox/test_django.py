@@ -23,6 +23,8 @@ from tests.support.django_app import database_settings, django_database, in_thre
 from tests.support.processes import spawn
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.conformance
+
 TABLES = [barrier.TABLES, outbox.TABLES]
 
 

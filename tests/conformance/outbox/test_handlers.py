@@ -23,6 +23,8 @@ from tests.conformance.outbox.rigs import QUICK, Rig, texts
 from tests.support.barrier import stage as barred
 from timeline.v1 import timeline_pb2 as pb
 
+pytestmark = pytest.mark.conformance
+
 
 @pytest_asyncio.fixture
 async def stage(rig: Rig) -> AsyncIterator[barred.Stage]:

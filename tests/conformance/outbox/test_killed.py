@@ -14,7 +14,7 @@ from tests.conformance.outbox.process import OPTIONS, Journal
 from tests.conformance.outbox.rigs import Rig
 from tests.support.processes import spawn_async
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.conformance]
 
 KEYS = ("a", "b", "c")
 

@@ -18,6 +18,8 @@ from amends.outbox.tables import OUTBOX
 from tests.conformance.outbox.rigs import QUICK, Rig, publish_text
 from tests.support.waiting import eventually, eventually_blocking
 
+pytestmark = pytest.mark.conformance
+
 
 async def test_an_event_is_written_with_its_transaction(rig: Rig) -> None:
     """O1: once the transaction is committed its events are in the outbox, complete and in order."""

@@ -19,6 +19,8 @@ from tests.conformance.outbox.brokers import Broker, MemoryBroker, NatsBroker
 from tests.conformance.outbox.rigs import QUICK, Rig, payload_text
 from tests.support.nats import NOT_TESTED, NatsServer, find_server
 
+pytestmark = pytest.mark.conformance
+
 
 def event(number: int, *, topic: str = "orders.placed") -> Event:
     """An event as a relay hands it over."""

@@ -14,6 +14,8 @@ from amends.outbox.tables import OUTBOX, RELAY
 from tests.conformance.outbox.rigs import KINDS, QUICK, Rig, rig_for, texts
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.conformance
+
 ONE_HOUR = timedelta(hours=1)
 
 

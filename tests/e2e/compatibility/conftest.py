@@ -5,6 +5,10 @@ import pytest
 from tests.support.release import SECOND_RELEASE, THIRD_RELEASE, extract_release
 
 
+def pytest_collectstart(collector):
+    collector.add_marker(pytest.mark.slow)
+
+
 @pytest.fixture(scope="session")
 def release(tmp_path_factory):
     return extract_release(tmp_path_factory.mktemp("release"))

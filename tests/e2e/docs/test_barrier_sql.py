@@ -13,6 +13,8 @@ import pytest
 from tests.support.docs.pages import CHECKOUT, DOCS, named_files
 from tests.support.waiting import eventually_blocking
 
+pytestmark = pytest.mark.slow
+
 SQL = named_files(DOCS / "reference" / "barrier-protocol.md")
 WAITING = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 

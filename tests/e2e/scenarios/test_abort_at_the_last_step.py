@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from amends import SagaHandle
 
-pytestmark = [pytest.mark.scenario, pytest.mark.slow]
+pytestmark = [pytest.mark.scenario, pytest.mark.slow, pytest.mark.repeat_tier("exhaustive")]
 
 RUNS, AT_ONCE = 100, 10
 """On each database."""

@@ -18,7 +18,7 @@ from tests.support.timelines.stage import staged
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive")]
 
 MINUTE = timedelta(seconds=60)
 SOON_S = 5.0

@@ -19,7 +19,7 @@ from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import Scene, scene, steps
 from tests.support.waiting import pause
 
-pytestmark = [pytest.mark.scenario, pytest.mark.slow]
+pytestmark = [pytest.mark.scenario, pytest.mark.slow, pytest.mark.version_matrix]
 
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=20),

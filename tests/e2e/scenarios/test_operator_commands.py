@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive")]
 
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=10),

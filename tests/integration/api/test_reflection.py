@@ -17,6 +17,8 @@ from tests.support.definitions.protos import load_strictly
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served
 
+pytestmark = pytest.mark.version_matrix
+
 _messages: Any = reflection_pb2  # Any: untyped, see the imports
 Ask: Any = _messages.ServerReflectionRequest
 

@@ -128,6 +128,7 @@ async def deployed(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.drain
 @pytest.mark.timeout(120 + COUNT / 10 + COUNT / RATE)
 async def test_one_command_drains_dead_letters_at_the_chosen_rate(deployed, capsys):
     system = deployed

@@ -20,6 +20,8 @@ from shop.orders.v1.orders_pb2 import OrderPlaced, PlaceOrder
 from tests.integration.cli.api import SagaApi, refuse
 from tests.support.cli.sagas import committed_saga, killed_saga, stuck_saga
 
+pytestmark = pytest.mark.version_matrix
+
 ORDER = '{"customerId": "ada", "sku": "teapot", "quantity": 2, "total": {"currencyCode": "EUR", "minorUnits": "1250"}}'
 
 

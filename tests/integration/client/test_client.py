@@ -53,6 +53,8 @@ from tests.support.client.coordinator import FakeCoordinator, Refusal, error_inf
 from tests.support.client.travel import Quote, whole_saga
 from typed.v1.typed_pb2 import BookRequest, PlanTrip, TripPlanned
 
+pytestmark = pytest.mark.version_matrix
+
 State = saga_pb2.Saga
 SOON = timedelta(seconds=20)
 FAILURE = saga_pb2.Failure(step="issue", reason="SOLD_OUT", status_code="FAILED_PRECONDITION", message="no seats")

@@ -39,6 +39,8 @@ from tests.integration.embedded.shop import (
 )
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.version_matrix
+
 
 @dataclass
 class Job:

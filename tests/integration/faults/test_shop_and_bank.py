@@ -12,7 +12,7 @@ from tests.support.faults.shop_world import ORDER
 if TYPE_CHECKING:
     from amends.testing import MatrixCase
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.example_matrices]
 
 
 @pytest.mark.fault_matrix(ORDER, every=9)

@@ -16,6 +16,8 @@ from amends.v1.saga_pb2 import DeadLetter
 from tests.integration.http_steps.api import after_work, forward, reply, reset
 from tests.integration.http_steps.test_requests import SOLD_OUT, TLS
 
+pytestmark = pytest.mark.version_matrix
+
 ALWAYS = 200
 
 

@@ -15,6 +15,10 @@ from tests.support.client.orders import Store
 from tests.support.scenarios.coordinator import embedded_coordinator
 
 
+def pytest_collectstart(collector):
+    collector.add_marker(pytest.mark.sampled)
+
+
 class Shop(Store):
     def __init__(self):
         super().__init__()

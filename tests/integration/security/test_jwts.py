@@ -19,7 +19,7 @@ from amends_coordinator.auth.errors import KeysUnavailableError, Unauthenticated
 from tests.support.security import INPUT, ISSUER, Issuer, store
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.security
+pytestmark = [pytest.mark.security, pytest.mark.version_matrix]
 
 verifier = partial(jwts.JwtVerifier, issuer=ISSUER, audience="amends", groups_claim="groups")
 CLAIMS = {"iss": ISSUER, "aud": "amends", "sub": "user-1", "exp": 2**32}

@@ -18,7 +18,7 @@ from tests.support.security import INPUT, RECEIPT, Site, store
 from tests.support.waiting import eventually
 from vault.v1.vault_pb2_grpc import VaultServiceStub
 
-pytestmark = pytest.mark.security
+pytestmark = [pytest.mark.security, pytest.mark.version_matrix]
 
 TIMEOUT = timedelta(seconds=30)
 

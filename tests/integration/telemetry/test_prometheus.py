@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-pytestmark = pytest.mark.telemetry
+pytestmark = [pytest.mark.telemetry, pytest.mark.version_matrix]
 
 BOUND = timedelta(seconds=60)
 RAN = {"definition": "scenario-a", "outcome": "committed"}

@@ -10,7 +10,7 @@ from amends_coordinator.auth.principals import Entry, Principal
 from amends_coordinator.core.model.plan import NO_CALL, Plan, StepPlan
 from amends_coordinator.core.model.states import StepKind
 
-pytestmark = pytest.mark.security
+pytestmark = [pytest.mark.security, pytest.mark.unit]
 
 
 def initiator(*calls):

@@ -24,7 +24,7 @@ from amends_coordinator.settings import Settings, SettingsError, misspelt
 from tests.support.security import Site, store
 from vault.v1.vault_pb2 import StoreRequest
 
-pytestmark = pytest.mark.security
+pytestmark = [pytest.mark.security, pytest.mark.unit]
 
 EVERYTHING = "0.0.0.0/0 ::/0 *"
 

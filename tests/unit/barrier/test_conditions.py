@@ -10,6 +10,8 @@ from amends.v1.saga_definition_pb2 import Condition
 from amends_coordinator.definitions.bindings.flow import response_test
 from amends_coordinator.definitions.bindings.rejections import condition_header
 
+pytestmark = pytest.mark.unit
+
 RESPONSES = [
     FileDescriptorProto(),
     FileDescriptorProto(name="", options=FileOptions()),

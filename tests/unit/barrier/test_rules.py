@@ -12,6 +12,8 @@ from amends.participant._guards import Answer
 from amends.participant._wire import Refusal
 from amends.participant.context import Direction, ServedCall, StepContext, StepKind
 
+pytestmark = pytest.mark.unit
+
 STEP = StepContext.from_metadata(
     (
         ("idempotency-key", "s-1/pay/action"),

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from amends.cli.render.bars import Axis, axis
 
+pytestmark = pytest.mark.unit
+
 HOUR_US = 3_600_000_000
 
 

@@ -23,6 +23,8 @@ from amends.v1.saga_pb2 import (
 )
 from tests.support.cli.sagas import at, attempt, committed_saga, killed_saga, long_saga, stuck_saga
 
+pytestmark = pytest.mark.unit
+
 COMMITTED = """\
                 |0                |500 ms            |1.00 s  1.42 s|
 reserve   → #1  █                                                        9 ms  succeeded

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+
+import pytest
 
 from amends.cli.render.events import EventPrinter
 from amends_coordinator.bootstrap import event_feed as feed
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 
-if TYPE_CHECKING:
-    import pytest
+pytestmark = pytest.mark.unit
 
 FAILED_CALL = feed.CallEnded(
     saga_id="t-1",

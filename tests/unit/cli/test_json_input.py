@@ -13,6 +13,8 @@ from google.protobuf.message_factory import GetMessageClass
 from amends._operator.errors import CommandError
 from amends._operator.json_input import load_json, parse_json
 
+pytestmark = pytest.mark.unit
+
 SCHEMA = """
 name: "sample.proto"
 enum_type { name: "Size" value { name: "SMALL" number: 0 } value { name: "LARGE" number: 1 } }

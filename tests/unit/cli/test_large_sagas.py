@@ -16,7 +16,7 @@ from amends.cli.render.rows import saga_rows
 from amends.cli.render.views import Display, PipeView
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Attempt, Intent, Saga
 
-pytestmark = pytest.mark.console
+pytestmark = [pytest.mark.console, pytest.mark.unit]
 
 LONG_ID = "order-" + "x" * 120 + "42"
 

@@ -10,6 +10,8 @@ from amends._operator.errors import CommandError
 from amends._operator.filters import as_filter, letter_filters, read_duration, read_headers, read_instant, saga_filters
 from amends._operator.payloads import read_payload
 
+pytestmark = pytest.mark.unit
+
 NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)
 
 

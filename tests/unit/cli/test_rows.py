@@ -12,6 +12,8 @@ from amends.v1.saga_pb2 import Saga
 from tests.support.cli.sagas import at, committed_saga, stuck_saga
 from tests.support.docs.pages import CHECKOUT
 
+pytestmark = pytest.mark.unit
+
 PIPE = Console(file=io.StringIO(), force_terminal=False)
 
 

@@ -12,6 +12,8 @@ from amends.cli.render.show import console, saga_tree
 from amends.v1.saga_pb2 import RESOLUTION_UNDONE_BY_HAND, Intent, Saga
 from tests.support.cli.sagas import at, committed_saga, stuck_saga
 
+pytestmark = pytest.mark.unit
+
 COMMITTED = """\
 order-1042  order  COMMITTED  in 1.42 s  version 0123456789abcdef
 ├── labels: channel=web, region=north

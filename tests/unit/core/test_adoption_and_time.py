@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.decide import decide
@@ -12,6 +13,8 @@ from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from tests.support.core.sagas import SECOND, at, pivot, read, retriable, retry, saga_of, step
 from tests.support.core.stories import answer, play
+
+pytestmark = pytest.mark.unit
 
 
 def test_action_in_flight_is_retried_after_a_crash() -> None:

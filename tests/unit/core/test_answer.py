@@ -8,6 +8,8 @@ import pytest
 from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, classify
 from amends_coordinator.core.model.states import Outcome
 
+pytestmark = pytest.mark.unit
+
 CODES = [code.name for code in grpc.StatusCode]
 REFUSALS = {"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"}
 MISWIRED = {"UNIMPLEMENTED", "PERMISSION_DENIED", "UNAUTHENTICATED"}

@@ -12,6 +12,8 @@ from amends_coordinator.core.model.states import Direction, Guarantee, SagaState
 from tests.support.core.sagas import at, pivot, read, retry, saga_of, step
 from tests.support.core.stories import answer, play
 
+pytestmark = pytest.mark.unit
+
 
 def test_rejection_compensates_earlier_steps_in_reverse() -> None:
     """S4, S5."""

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.core.model.states import IntentState
 from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
 from tests.support.core.stories import play
+
+pytestmark = pytest.mark.unit
 
 
 def test_binding_failure_rejects_an_action_and_parks_a_compensation() -> None:

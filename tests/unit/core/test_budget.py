@@ -17,6 +17,8 @@ from amends_coordinator.core.model.saga import Attempt, Intent
 from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from tests.support.core.sagas import SECOND, at, retry
 
+pytestmark = pytest.mark.unit
+
 MILLISECOND = 1_000
 ACTION_RETRY = RetryPlan(
     initial_delay_us=100 * MILLISECOND,

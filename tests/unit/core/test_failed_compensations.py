@@ -10,6 +10,8 @@ from amends_coordinator.core.model.states import FailurePolicy, IntentState, Sag
 from tests.support.core.sagas import at, read, retriable, retry, saga_of, step
 from tests.support.core.stories import answer, play
 
+pytestmark = pytest.mark.unit
+
 
 def test_not_found_is_no_proof_where_the_action_is_known() -> None:
     """S4: a compensation that finds nothing, although its action succeeded, is repeated and then parked."""

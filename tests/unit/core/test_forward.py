@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.core.model.states import Guarantee, SagaState
 from tests.support.core.sagas import pivot, read, retriable, retry, saga_of, step
 from tests.support.core.stories import play
+
+pytestmark = pytest.mark.unit
 
 
 def test_steps_run_in_order_and_commit() -> None:

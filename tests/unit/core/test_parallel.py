@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import FailurePolicy
 from tests.support.core.sagas import pivot, read, retry, saga_of, saga_with, step
 from tests.support.core.stories import play
+
+pytestmark = pytest.mark.unit
 
 QUICK = retry(total_s=2)
 

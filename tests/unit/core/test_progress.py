@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import RunNow
@@ -12,6 +14,8 @@ from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import Direction, SagaState
 from tests.support.core.sagas import SECOND, at, saga_of, step
 from tests.support.core.stories import answer
+
+pytestmark = pytest.mark.unit
 
 RESERVE, PAY = StepName("reserve"), StepName("pay")
 

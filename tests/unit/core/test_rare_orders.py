@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Failure
 from tests.support.core.sagas import SECOND, pivot, retriable, retry, saga_of, saga_with, step
 from tests.support.core.stories import play
+
+pytestmark = pytest.mark.unit
 
 
 def test_rollback_after_termination_drops_unstarted_steps() -> None:

@@ -23,6 +23,8 @@ from amends_coordinator.core.transitions import (
 from tests.support.core.sagas import at, read, retriable, retry, saga_of, saga_with, step
 from tests.support.core.stories import answer
 
+pytestmark = pytest.mark.unit
+
 RESERVE = StepName("reserve")
 
 

@@ -7,6 +7,8 @@ from amends_coordinator.core.model.client import AddStep, Report
 from amends_coordinator.core.model.saga import Attempt, Intent
 from amends_coordinator.core.model.states import ACTION, Outcome
 
+pytestmark = pytest.mark.unit
+
 ATTEMPT = Attempt(number=1, node="node", start_time=0)
 STORED = Intent(step="e", direction=ACTION, method="", attempt=1, attempts=(ATTEMPT,), created_time=0, updated_time=0)
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.core.model.plan import StepPlan
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import OnUnknown, Resolution
 from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
 from tests.support.core.stories import ACTOR, play
+
+pytestmark = pytest.mark.unit
 
 QUICK = retry(total_s=2)
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
 from tests.support.core.stories import play
+
+pytestmark = pytest.mark.unit
 
 QUICK = retry(total_s=2)
 SEALING = pivot("ship", lookup=True, lookup_seals=True, budget=QUICK)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.core.model.states import OnUnknown
 from tests.support.core.sagas import retriable, retry, saga_of, step
 from tests.support.core.stories import play
+
+pytestmark = pytest.mark.unit
 
 QUICK = retry(total_s=2)
 DONE_BEFORE = ("ALREADY_EXISTS",)

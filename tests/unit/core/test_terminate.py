@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.core.model.saga import Saga
 from tests.support.core.sagas import pivot, read, retriable, retry, saga_of, step
 from tests.support.core.stories import play
+
+pytestmark = pytest.mark.unit
 
 
 def three_steps() -> Saga:

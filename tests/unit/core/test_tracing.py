@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 
+import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.decide import decide
@@ -15,6 +16,8 @@ from amends_coordinator.core.model.states import Direction
 from amends_coordinator.core.tracing import Sampling, attempt_span_id, attempt_traceparent, saga_span_id, trace_of
 from tests.support.api.samples import compiled_errand, failed_saga
 from tests.support.core.sagas import at, read, saga_with
+
+pytestmark = pytest.mark.unit
 
 SAGA = failed_saga(compiled_errand()).saga
 ORPHAN = replace(SAGA, traceparent="")

@@ -9,6 +9,8 @@ from amends_coordinator.definitions.errors import PayloadError
 from definitions_test.v1.lodging_pb2 import Trip
 from tests.support.definitions.samples import TRIP, compiled, definition, registered, saga
 
+pytestmark = pytest.mark.unit
+
 CHOSEN = TRIP.replace('name: "pay"', 'name: "pay" participant_input: "guest"').replace(
     'name: "tell"', 'name: "tell" participant: "post"'
 )

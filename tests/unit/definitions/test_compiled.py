@@ -35,6 +35,8 @@ from tests.support.definitions.samples import (
 if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
 
+pytestmark = pytest.mark.unit
+
 BOOK, PAY, TELL = StepName("book"), StepName("pay"), StepName("tell")
 
 

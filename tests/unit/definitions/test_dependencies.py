@@ -12,6 +12,8 @@ from amends_coordinator.definitions.compiled import compile_definition
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition, registered, stored
 
+pytestmark = pytest.mark.unit
+
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 PIVOT, RETRIABLE, READ_ONLY = (f"kind: STEP_KIND_{kind}" for kind in ("PIVOT", "RETRIABLE", "READ_ONLY"))
 

@@ -20,6 +20,8 @@ from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, defin
 if TYPE_CHECKING:
     pass
 
+pytestmark = pytest.mark.unit
+
 
 def money(*fields: str, name: str = "common/money.proto") -> FileDescriptorSet:
     """A participant's file with a type `common.Money` of these fields."""

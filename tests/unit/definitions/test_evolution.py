@@ -11,6 +11,8 @@ from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.definitions.protos import compile_protos, load_strictly
 from tests.support.definitions.samples import definition
 
+pytestmark = pytest.mark.unit
+
 BASE = """
 message Money { optional int32 units = 1; optional int32 nanos = 2; }
 enum Kind { CASH = 0; CARD = 1; }

@@ -7,6 +7,8 @@ import pytest
 from amends_coordinator.definitions.explain import Explanation, StepExplanation, explain
 from tests.support.definitions.samples import PACKAGE, SERVICE, definition, registered
 
+pytestmark = pytest.mark.unit
+
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 OF_HOLD = 'request { bindings { target: "hold_id" step_response { step: "hold" path: "hold_id" } } }'
 BARRIER, NONE = "guarantee: GUARANTEE_BARRIER", "guarantee: GUARANTEE_NONE"

@@ -11,6 +11,8 @@ from amends_coordinator.definitions.validation.registration import InvalidDefini
 from tests.support.definitions import samples
 from tests.support.definitions.protos import compile_protos, load_strictly
 
+pytestmark = pytest.mark.unit
+
 PROTO2, PROTO3, EDITION = 'syntax = "proto2";', 'syntax = "proto3";', 'edition = "2023";'
 
 

@@ -20,6 +20,8 @@ from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition, stored
 
+pytestmark = pytest.mark.unit
+
 RICH = f"""{TRIP}
 on_compensated {{ name: "sorry" action {{ method: "{SERVICE}/Everything" request {{
   bindings {{ target: "key" failure: FAILURE_FIELD_REASON }} }} }} }}

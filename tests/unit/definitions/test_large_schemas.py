@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
 from amends_coordinator.core.model.ids import StepName
@@ -10,6 +11,8 @@ from amends_coordinator.definitions.compiled import compile_definition
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.definitions.samples import ANNOUNCED, SERVICE, definition, saga, stored
+
+pytestmark = pytest.mark.unit
 
 COUNT = 2_000
 TYPES = [

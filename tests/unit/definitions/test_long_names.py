@@ -8,6 +8,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 
+pytestmark = pytest.mark.unit
+
 
 def definition_of(service: str) -> pb.SagaDefinition:
     """A definition of one step, whose method is `Go` of this service of the package `p`."""

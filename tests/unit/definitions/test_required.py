@@ -16,6 +16,8 @@ from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.definitions.samples import definition, intent, saga, stored
 
+pytestmark = pytest.mark.unit
+
 OLDER = """
 name: "older.proto" package: "older" syntax: "proto2"
 message_type { name: "Ask" field { name: "id" number: 1 label: LABEL_REQUIRED type: TYPE_STRING } }

@@ -22,6 +22,8 @@ from tests.support.definitions.samples import (
     registered,
 )
 
+pytestmark = pytest.mark.unit
+
 QUICK = RetryPlan(
     initial_delay_us=100_000, maximum_delay_us=5_000_000, total_timeout_us=30_000_000, maximum_refusals=10
 )

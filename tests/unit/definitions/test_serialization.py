@@ -12,6 +12,8 @@ from amends.v1 import saga_definition_pb2, saga_pb2
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.definitions.payloads.serialization import serialize_large
 
+pytestmark = pytest.mark.unit
+
 
 def struct_with_shuffled_keys():
     keys = [f"{'k' * (number % 5)}{number}é" for number in range(40)]

@@ -31,6 +31,8 @@ from tests.support.definitions.samples import (
     stored,
 )
 
+pytestmark = pytest.mark.unit
+
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 FREE = f'method: "{SERVICE}/Free" request {{ bindings {{ target: "reason" input: "guest" }} }}'
 HOUR_US = 3_600_000_000

@@ -8,6 +8,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from amends_coordinator.definitions.protobuf.type_index import TypeIndex, member_names
 from tests.support.definitions.protos import compile_protos, load_strictly
 
+pytestmark = pytest.mark.unit
+
 PROTO2 = 'syntax = "proto2";'
 OPTION = 'import "google/protobuf/descriptor.proto"; extend google.protobuf.MethodOptions { string tag = 50000; }'
 VERSIONS = {

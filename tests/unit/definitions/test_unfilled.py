@@ -7,6 +7,8 @@ import pytest
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError
 from tests.support.definitions.samples import PACKAGE, SERVICE, bindings, definition, registered
 
+pytestmark = pytest.mark.unit
+
 DEFAULT = 'bindings {{ target: "{}" default_value {{}} }}'
 BOUND = 'bindings {{ target: "{}" input: "guest" }}'
 LITERAL = f'literals {{ type_url: "{PACKAGE}.VacateRequest" value: "\\n\\x02A1" }}'

@@ -17,6 +17,8 @@ from tests.support.engine.rig import LOST, REFUSED, rig, stored, succeed
 from tests.support.scenarios.sagas import Do, steps
 from tests.support.waiting import eventually, pause
 
+pytestmark = pytest.mark.unit
+
 SECOND = timedelta(seconds=1)
 ONE_SECOND_BUDGET = Retry(initial_delay=SECOND / 100, maximum_delay=SECOND / 100, total_timeout=SECOND)
 

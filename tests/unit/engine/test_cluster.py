@@ -19,6 +19,8 @@ from amends_coordinator.rehearsal import RehearsedClock
 from tests.support.engine.rig import LOST, rig, stored, succeed
 from tests.support.scenarios.sagas import steps
 
+pytestmark = pytest.mark.unit
+
 LEASE_S = 10
 ACTOR = Actor(actor="operator", claimed_actor="", reason="test")
 

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="looked into their books")
 SAGA = SagaId("s")
 BOUND_S = 20.0

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
 MANY = 30
 

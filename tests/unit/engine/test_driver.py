@@ -6,6 +6,8 @@ import asyncio
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+import pytest
+
 from amends import Saga
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ports.ledger import ClaimQuota, StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
+
+pytestmark = pytest.mark.unit
 
 BOUND_S = 10.0
 

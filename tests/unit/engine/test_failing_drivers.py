@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 
 class PlantedError(Exception):
     """An injected failure."""

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 LARGE = b"\x1a\xc0\xb8\x02" + b"x" * 40_000
 """An input that doesn't fit into the rest of the file's last page."""
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from amends_coordinator.engine.hashing import RECIPE, input_hash, is_hash_of
+
+pytestmark = pytest.mark.unit
 
 
 def test_hash_matches_only_the_same_input_and_recipe() -> None:

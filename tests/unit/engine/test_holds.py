@@ -13,6 +13,8 @@ from tests.support.engine.rig import NOT_SENT, stored
 from tests.support.scenarios.sagas import steps
 from tests.unit.engine.test_cluster import ACTOR, clock, in_cluster, start, takes
 
+pytestmark = pytest.mark.unit
+
 PARTICIPANT = HoldKey(HoldScope.PARTICIPANT, "steps")
 DEFINITION = HoldKey(HoldScope.DEFINITION, "scenario-a-b")
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)

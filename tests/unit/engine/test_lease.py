@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 
+import pytest
+
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.engine.execution.lease import Lease
@@ -12,6 +14,8 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Write
 from tests.support.engine.rig import rig
 from tests.support.waiting import eventually, pause
+
+pytestmark = pytest.mark.unit
 
 
 class ManualClock:

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 ROOM = 5
 MANY = 50
 

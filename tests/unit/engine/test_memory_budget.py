@@ -18,6 +18,8 @@ from tests.support.scenarios.sagas import Do, Undo
 from tests.unit.engine.test_cluster import ACTOR, in_cluster, takes
 from tests.unit.engine.test_restore import EVERYTHING, HOUR, MINUTE, order
 
+pytestmark = pytest.mark.unit
+
 BUDGET = 3 << 19
 LARGE = 100_000
 MANY = 30

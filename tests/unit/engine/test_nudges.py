@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AbortResult, AuditEntry, NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 SOMEBODY = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 BOUND_S = 8.0
 """Much shorter than the overdue check of a call."""

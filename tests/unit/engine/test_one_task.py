@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 SAGA = SagaId("s")
 ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 

@@ -18,6 +18,8 @@ from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.support.engine.rig import LOST, NOT_SENT, REFUSED, stored
 from tests.unit.engine.test_cluster import ACTOR, clock, in_cluster
 
+pytestmark = pytest.mark.unit
+
 SECOND = timedelta(seconds=1)
 BUDGET_S = 3
 BUDGET = Retry(initial_delay=SECOND / 10, maximum_delay=SECOND / 2, total_timeout=BUDGET_S * SECOND)

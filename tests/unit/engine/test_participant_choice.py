@@ -17,6 +17,8 @@ from tests.support.engine.rig import Directory
 if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent
 
+pytestmark = pytest.mark.unit
+
 INN = "inn.Inn"
 DESK = "inn.Desk"
 

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 ROOM, SHARE = 20, 10
 MANY = 100
 SAGA = saga("order-1")

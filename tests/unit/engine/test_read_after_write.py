@@ -13,6 +13,8 @@ from tests.support.engine.rig import REFUSED, rig, stored, succeed
 from tests.support.scenarios.sagas import Do, steps
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.unit
+
 ACTOR = Actor(actor="test", claimed_actor="", reason="a test")
 ONCE = Retry(maximum_refusal_count=1)
 COMMANDS = {

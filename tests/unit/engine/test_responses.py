@@ -18,6 +18,8 @@ from tests.unit.engine.test_cluster import ACTOR, in_cluster
 from tests.unit.engine.test_memory_budget import LARGE, start, states
 from tests.unit.engine.test_restore import HOUR
 
+pytestmark = pytest.mark.unit
+
 LIMIT = 4
 BUDGET = 1 << 30
 

@@ -24,6 +24,8 @@ from tests.support.engine.rig import LOST, stored, succeed
 from tests.support.scenarios.sagas import Do, Undo
 from tests.unit.engine.test_cluster import ACTOR, in_cluster, takes
 
+pytestmark = pytest.mark.unit
+
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 LOST_S = 18 * 3_600

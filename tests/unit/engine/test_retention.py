@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.engine.cluster.retention import PURGE_BATCH_SIZE
@@ -14,6 +16,8 @@ from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
+
+pytestmark = pytest.mark.unit
 
 SOON_S = 0.05
 MANY = 250

@@ -15,6 +15,8 @@ from tests.support.scenarios.sagas import Do
 from tests.unit.engine.test_cluster import ACTOR, in_cluster
 from tests.unit.engine.test_restore import HOUR, open_saga, order, start
 
+pytestmark = pytest.mark.unit
+
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 SLEEP_S = 600
 SLEEP = timedelta(seconds=SLEEP_S)

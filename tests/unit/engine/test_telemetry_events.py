@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 SAGA = SagaId("s")
 

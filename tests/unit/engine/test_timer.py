@@ -3,9 +3,12 @@
 import asyncio
 from types import SimpleNamespace
 
+import pytest
 import uvloop
 
 from amends_coordinator.engine.execution.driver import Driver
+
+pytestmark = pytest.mark.unit
 
 
 def test_overdue_timer_is_kept_when_it_is_set_again():

@@ -4,9 +4,13 @@ import asyncio
 from dataclasses import dataclass
 from datetime import timedelta
 
+import pytest
+
 from amends import Compensated, CompensationFailed, Rejected, Retry, Saga, Service, TryLater
 from amends.testing import Rehearsal, run
 from amends.v1 import saga_pb2
+
+pytestmark = pytest.mark.unit
 
 BUDGET_S = 10
 BUDGET = Retry(maximum_delay=timedelta(seconds=2), total_timeout=timedelta(seconds=BUDGET_S), maximum_attempts=2)

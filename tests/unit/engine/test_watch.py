@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ports.participants import CallRequest
 
+pytestmark = pytest.mark.unit
+
 SAGA = SagaId("s")
 ELSEWHERE = NodeId("another-node")
 ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")

@@ -16,6 +16,8 @@ from amends._definition.payloads import Reading, codec_of, from_message, message
 from amends.v1.annotations_pb2 import PayloadField
 from tests.unit.functions.stage import OtherClass, Stage, numbers, state
 
+pytestmark = pytest.mark.unit
+
 CONFIG = {"currency": "USD"}
 LOOSE, TIGHT = {"EUR": 1000}, {"EUR": 100}
 ANY_TEXT, LETTERS = re.compile(r".*"), re.compile(r"[a-z]*")

@@ -17,6 +17,8 @@ from amends._definition.payloads import message_class
 from amends.testing import Rehearsal, run
 from tests.unit.functions.stage import Cli, Grpcurl, OtherClass, Redeployed, Refused, Stage, numbers, state
 
+pytestmark = pytest.mark.unit
+
 Size = Enum("Size", "SMALL LARGE")
 Code = IntEnum("Code", {"OK": 0, "DECLINED": 1})
 DEFAULT_TAGS = ["gift"]

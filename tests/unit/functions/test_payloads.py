@@ -15,6 +15,8 @@ from google.protobuf.struct_pb2 import Struct, Value
 from amends import DefinitionError, UnreadablePayloadError, WrongMessageError
 from amends._definition.payloads import from_message, message_class, to_message
 
+pytestmark = pytest.mark.unit
+
 Size = Enum("Size", "SMALL LARGE")
 Colour = StrEnum("Colour", "RED BLUE")
 Sku = NewType("Sku", str)

@@ -15,6 +15,8 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, SecretStr, St
 from amends import DefinitionError, Rejected, Saga, is_set
 from tests.unit.functions.stage import Cli, Grpcurl, Refused, Stage, numbers
 
+pytestmark = pytest.mark.unit
+
 Size = Enum("Size", {"SMALL": "s"})
 Kind = StrEnum("Kind", "CARD")
 Upper = Annotated[str, StringConstraints(to_upper=True, min_length=2)]

@@ -20,6 +20,8 @@ from amends._operator.errors import CommandError
 from amends._operator.payloads import _payload_json, pool_of
 from tests.unit.functions.stage import Cli, Grpcurl, OtherClass, Refused, Stage, numbers, state
 
+pytestmark = pytest.mark.unit
+
 Size = Enum("Size", {"SMALL": "s", "LARGE": "l"})
 
 

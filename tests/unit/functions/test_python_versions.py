@@ -10,6 +10,8 @@ from amends import UnreadablePayloadError
 from amends._definition.payloads import Reading, from_message, message_class, to_message
 from amends._shared.payloads.marks import marks_of
 
+pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
+
 LIMITS = {"EUR": 500}
 
 

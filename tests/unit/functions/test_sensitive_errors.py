@@ -20,7 +20,7 @@ from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.completion import complete
 from vault.v1.vault_pb2 import StoreRequest
 
-pytestmark = pytest.mark.security
+pytestmark = [pytest.mark.security, pytest.mark.unit]
 
 SECRET, DIGITS = "31/12/1984", 198419841984
 

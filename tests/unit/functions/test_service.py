@@ -28,6 +28,8 @@ from amends.cli.app import app
 from amends.testing import Rehearsal, run
 from tests.support.processes import CHECKOUT
 
+pytestmark = pytest.mark.unit
+
 
 @dataclass
 class Guest:

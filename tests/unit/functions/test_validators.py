@@ -16,6 +16,8 @@ from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.unit.functions.stage import Cli, Grpcurl, OtherClass, Refused, Stage, state
 
+pytestmark = pytest.mark.unit
+
 calendar = {"today": 0}
 ONCE = Retry(maximum_attempts=1)
 

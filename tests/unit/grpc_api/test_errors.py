@@ -35,6 +35,8 @@ from amends_coordinator.ports.ledger import (
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
+pytestmark = pytest.mark.unit
+
 FAULTS = (Violation("steps[1].action.method", "no such method"), Violation("name", "is required"))
 CASES = [
     (InvalidRequestError(FAULTS), "INVALID_ARGUMENT", "INVALID_REQUEST", "BadRequest"),

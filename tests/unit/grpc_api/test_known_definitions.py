@@ -6,12 +6,16 @@ import asyncio
 import gc
 from dataclasses import replace
 
+import pytest
+
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.ports.ledger import NodeFencedError
 from tests.support.ledger.rigs import MemoryRig, opened
 from tests.support.ledger.sagas import DEFINITION
 from tests.support.waiting import pause
+
+pytestmark = pytest.mark.unit
 
 
 async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion
     from amends_coordinator.ports.ledger import DefinitionPage
 
+pytestmark = pytest.mark.unit
+
 TYPE = "scenario.v1.DoRequest"
 
 

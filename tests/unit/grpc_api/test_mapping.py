@@ -15,6 +15,8 @@ from scenario.v1 import scenario_pb2
 from tests.support.api.samples import NOW, compiled_errand, errand, failed_saga, stored_errand
 from tests.support.api.whole_sagas import saga_with_rows
 
+pytestmark = pytest.mark.unit
+
 
 def test_saga_with_intents_and_dead_letters() -> None:
     definition = compiled_errand()

@@ -28,6 +28,8 @@ from tests.support.engine.rig import Telemetry
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+pytestmark = pytest.mark.unit
+
 LEASE_US = 30_000_000
 
 

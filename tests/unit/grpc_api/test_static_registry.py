@@ -21,6 +21,8 @@ from tests.support.api.samples import SERVICE, files_of, other_file, scenario_fi
 from tests.unit.grpc_api.test_registry import LEASE_US, Bench, announcement, bench
 from typed.v1 import typed_pb2
 
+pytestmark = pytest.mark.unit
+
 __all__ = ["bench"]
 
 CONNECTION = StaticConnection(

@@ -6,6 +6,8 @@ import pytest
 
 from amends_coordinator.grpc_api.trace_context import NO_TRACE, trace_context
 
+pytestmark = pytest.mark.unit
+
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 

@@ -24,6 +24,8 @@ from amends_coordinator.grpc_api.validation import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.unit
+
 
 def paths(check: Callable[[Checks], object]) -> list[str]:
     """Return the paths of the violations that a check finds."""

@@ -10,6 +10,8 @@ from amends_coordinator.ledger.factory import open_ledger, place_of, sqlite_file
 from amends_coordinator.ledger.sql.urls import parse
 from amends_coordinator.ports.ledger import LedgerError
 
+pytestmark = pytest.mark.unit
+
 
 @pytest.mark.parametrize(
     ("url", "location", "options"),

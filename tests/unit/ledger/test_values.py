@@ -17,6 +17,8 @@ from amends_coordinator.ledger.sql.decode import attempts_from_json
 from amends_coordinator.ledger.sql.encode import attempts_to_json, clean
 from amends_coordinator.ledger.sql.instants import InstantType, instant_to_text, text_to_instant
 
+pytestmark = pytest.mark.unit
+
 EARLIEST, LATEST = -62_135_596_800_000_000, 253_402_300_799_999_999
 instants = st.integers(EARLIEST, LATEST).map(Instant)
 

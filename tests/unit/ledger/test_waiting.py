@@ -5,6 +5,8 @@ import pytest
 from amends_coordinator.ports.ledger import waiting
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 
+pytestmark = pytest.mark.unit
+
 STORED = {
     "": None,
     "bank": waiting.quota_queue("bank"),

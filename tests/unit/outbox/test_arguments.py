@@ -18,6 +18,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from amends._storage.outbox.options import delay_s, outage_delay_s, should_warn
 from amends.outbox import PAYLOAD_LIMIT_BYTES, MemoryPublisher, OutboxUseError, Relay, RelayOptions, publish
 
+pytestmark = pytest.mark.unit
+
 SECOND = timedelta(seconds=1)
 
 

@@ -30,6 +30,8 @@ from tests.support.client.travel import (
 )
 from typed.v1.typed_pb2 import PlanTrip, TripPlanned
 
+pytestmark = pytest.mark.unit
+
 
 def test_definition_contains_every_step_and_binding() -> None:
     definition = whole_saga().definition()

@@ -10,6 +10,8 @@ from amends import DefinitionError, method
 from typed.v1.typed_pb2 import BookRequest, BookResponse, ChargeRequest, QuoteResponse, WatchRequest, WatchResponse
 from typed.v1.typed_pb2_grpc import TravelServiceServicer
 
+pytestmark = pytest.mark.unit
+
 
 class Travel(TravelServiceServicer):
     """A participant's own class."""

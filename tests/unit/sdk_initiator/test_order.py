@@ -15,6 +15,8 @@ from amends_coordinator.definitions.validation.registration import InvalidDefini
 from tests.support.client.travel import Charge, Issue, Mail, Quote, Refund
 from typed.v1.typed_pb2 import PlanTrip
 
+pytestmark = pytest.mark.unit
+
 AnyStep = Step[Any, Any]  # each has a request and a response type of its own
 KINDS = st.sampled_from(list(StepKind))
 

@@ -12,6 +12,8 @@ from amends import AmendsError, NotAValueError, UnknownFieldError
 from amends._definition.references import source_of
 from tests.support.client.travel import new_saga
 
+pytestmark = pytest.mark.unit
+
 # `Any`: these tests use references in ways that type checkers reject.
 USES: dict[str, Callable[[Any], object]] = {
     "bool": bool,

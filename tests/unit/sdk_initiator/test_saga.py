@@ -27,6 +27,8 @@ from tests.support.client.travel import (
 from typed.v1.typed_pb2 import BookRequest, PlanTrip, QuoteResponse, TripPlanned
 from typed.v1.typed_pb2_grpc import TravelServiceServicer
 
+pytestmark = pytest.mark.unit
+
 
 def refused(message: str, mistake: Callable[[], object]) -> None:
     """The mistake is refused with this message."""

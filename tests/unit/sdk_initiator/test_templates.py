@@ -13,6 +13,8 @@ from amends.v1.saga_definition_pb2 import Binding, DefaultValue, StepField
 from tests.support.client.travel import Book, CancelBooking, Charge, FindBooking, Issue, Quote, new_saga
 from typed.v1.typed_pb2 import CABIN_FIRST, BookRequest, CancelBookingRequest, Money
 
+pytestmark = pytest.mark.unit
+
 
 def template(call: Call[Any, Any]) -> saga_definition_pb2.MessageTemplate:
     return call.template.to_proto()

@@ -14,6 +14,8 @@ from amends.participant._wire import cut_utf8
 from amends.participant.context import StoredAction
 from timeline.v1 import timeline_pb2
 
+pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
+
 COMPENSATION = {
     "idempotency-key": "order-1/reserve/compensation",
     "amends-key-uuid": "8a6e0804-2bd0-5672-b79d-d97027f9071a",

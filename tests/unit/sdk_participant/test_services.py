@@ -16,6 +16,8 @@ from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, Res
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer
 from shop.orders.v1.orders_pb2_grpc import OrdersServiceServicer
 
+pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
+
 SERVICE = "shop.inventory.v1.InventoryService"
 
 

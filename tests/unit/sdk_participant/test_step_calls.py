@@ -16,6 +16,8 @@ from amends.participant._guards import Verdict
 from amends.participant._wire import Refusal
 from tests.support.participant.calls import as_step
 
+pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
+
 OLD = """
 name: "old.proto" package: "old" syntax: "proto2"
 message_type { name: "Ask" }

@@ -9,6 +9,8 @@ import pytest
 
 from amends.participant._dispatch.concurrency import HandlerThreads, run_sync, wait_uninterrupted
 
+pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
+
 BOUND_S = 10
 
 

@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 from amends.participant import REFUSAL_CODES, Rejected, TryLater
 from amends.participant import _wire as wire
 
+pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
+
 ROOM_BYTES = 3584
 
 

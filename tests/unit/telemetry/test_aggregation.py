@@ -11,6 +11,8 @@ from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExpo
 
 from amends_coordinator.telemetry import aggregation
 
+pytestmark = pytest.mark.unit
+
 BOUNDS = (1, 5, 10)
 
 

@@ -21,6 +21,8 @@ from tests.support.api.samples import NOW, SERVICE, ManualClock, compiled_errand
 if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent, Saga
 
+pytestmark = pytest.mark.unit
+
 SECRET = "4111-1111-1111-1111"
 LEASE_US = 20_000
 DO = StepName("do")

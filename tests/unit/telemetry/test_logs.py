@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.saga import Saga
 
+pytestmark = pytest.mark.unit
+
 SECRET = "4111-1111-1111-1111"
 
 

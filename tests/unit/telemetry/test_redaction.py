@@ -6,6 +6,8 @@ import pytest
 
 from amends_coordinator.telemetry.exporters import redact_headers
 
+pytestmark = pytest.mark.unit
+
 
 @pytest.mark.parametrize("headers", ["api-key s3cret", "a=b,api-key s3cret", "api-key=s3cret=", "api-key s3cret,a=b"])
 def test_header_values_are_redacted(monkeypatch: pytest.MonkeyPatch, headers: str) -> None:

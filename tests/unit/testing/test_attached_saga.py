@@ -11,6 +11,8 @@ from amends.v1.saga_pb2 import Saga
 from tests.support.client.orders import Item, take
 from tests.support.client.rehearsed import raised, rehearsed
 
+pytestmark = pytest.mark.unit
+
 TIMEOUTS = {"idle_timeout": timedelta(seconds=100), "timeout": timedelta(days=30)}
 
 

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from tests.unit.testing.stage import Context
 
+pytestmark = pytest.mark.unit
+
 TABLES = MetaData()
 WORK = Table("work", TABLES, Column("id", Integer, primary_key=True), Column("what", String))
 

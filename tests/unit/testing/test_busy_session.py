@@ -4,10 +4,13 @@ import asyncio
 from datetime import timedelta
 
 import grpc
+import pytest
 
 from amends._client.transport import Timeouts, Transport
 from amends.errors import CoordinatorUnavailableError
 from amends.testing import Rehearsal, run
+
+pytestmark = pytest.mark.unit
 
 
 def test_lost_connection_does_not_shorten_the_wait_for_a_busy_saga(monkeypatch):

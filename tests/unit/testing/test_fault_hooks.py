@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from amends.testing import WriteSite
     from tests.unit.testing.stage import Context
 
+pytestmark = pytest.mark.unit
+
 T = TypeVar("T")
 
 INPUT = ScenarioInput(amount=7)

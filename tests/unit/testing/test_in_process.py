@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     BytesMethod: TypeAlias = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 
+pytestmark = pytest.mark.unit
+
 DO = "/scenario.v1.StepService/Do"
 STEP = (
     ("idempotency-key", "s-1/a/action"),

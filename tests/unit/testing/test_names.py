@@ -12,6 +12,8 @@ import pytest
 
 from amends import testing
 
+pytestmark = pytest.mark.unit
+
 LIGHT = """\
 import sys
 import amends.testing

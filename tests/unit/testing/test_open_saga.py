@@ -17,6 +17,8 @@ from tests.support.client.rehearsed import raised, rehearsed
 from tests.support.client.travel import Charge, Mail, Refund
 from typed.v1 import typed_pb2 as travel
 
+pytestmark = pytest.mark.unit
+
 
 @rehearsed
 async def test_committed_saga_replays_without_calls(client, store):

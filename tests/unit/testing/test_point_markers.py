@@ -16,6 +16,8 @@ from amends._shared.failure_points import listening
 from amends.http._failures import point_of
 from amends.testing import failure_point, with_failure_points
 
+pytestmark = pytest.mark.unit
+
 
 @dataclasses.dataclass
 class Money:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from amends.testing import run
+
+pytestmark = pytest.mark.unit
 
 
 def test_clock_pauses_during_postgresql_queries(postgres_database: str) -> None:

@@ -28,6 +28,8 @@ from tests.unit.testing.ticket_office import (
     service_of,
 )
 
+pytestmark = pytest.mark.unit
+
 DUPLICATE = "sale/sell/action/duplicate-on-two-replicas"
 slow = partial(pytest.param, marks=pytest.mark.slow)
 

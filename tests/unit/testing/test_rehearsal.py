@@ -35,6 +35,8 @@ from tests.unit.testing.stage import Steps
 if TYPE_CHECKING:
     from tests.unit.testing.stage import Context
 
+pytestmark = pytest.mark.unit
+
 INPUT = ScenarioInput(amount=7)
 BEGIN = datetime(2100, 1, 1, tzinfo=UTC)
 

@@ -14,6 +14,8 @@ from amends.v1.saga_pb2 import DeadLetter, Saga
 from tests.support.client.orders import Item, Receipt, drop, take
 from tests.support.client.rehearsed import delayed, raised, rehearsed
 
+pytestmark = pytest.mark.unit
+
 
 async def first_run(client, *names):
     async with client.open("s") as saga:

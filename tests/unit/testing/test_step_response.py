@@ -26,6 +26,8 @@ from amends.v1.saga_service_pb2 import WaitSagaRequest
 from tests.support.client.orders import Item, Receipt, drop, take
 from tests.support.client.rehearsed import rehearsed
 
+pytestmark = pytest.mark.unit
+
 SECOND = timedelta(seconds=1)
 
 

@@ -16,6 +16,8 @@ import pytest
 from amends.testing import StuckError, VirtualLoop, WrongLoopError, held, run
 from amends.testing._runtime import external_work
 
+pytestmark = pytest.mark.unit
+
 
 def now_s() -> float:
     """The time of the running loop."""

@@ -24,6 +24,8 @@ from tests.support.client.rehearsed import raised, rehearsed
 from tests.support.client.travel import Book, CancelBooking, Charge, FindBooking, Quote, Refund
 from typed.v1 import typed_pb2 as travel
 
+pytestmark = pytest.mark.unit
+
 SECOND, PATIENT = timedelta(seconds=1), Retry(maximum_refusal_count=3)
 
 

@@ -19,6 +19,8 @@ from amends.testing import FaultMatrix, NoFault, Rehearsal, StuckError, run
 from amends.testing._runtime.stacks import WATCHDOG
 from tests.unit.testing.waits import IN_LOOP, REAL, background
 
+pytestmark = pytest.mark.unit
+
 
 @dataclass
 class Order:
