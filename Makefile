@@ -146,7 +146,7 @@ grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/
 
 .PHONY: go-participant
 go-participant: $(VENV)/.ready ## Build the Go participant for its tests (needs Go)
-	@$(RUN)/python -c 'from tests.e2e.participants.go_points import built; print(built())'
+	@$(RUN)/python -c 'from tests.support.barrier.go_points import built; print(built())'
 
 .PHONY: nats-server
 nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
@@ -157,23 +157,23 @@ trace-demo: $(VENV)/.ready ## Show the traces of a committed, a compensated and 
 
 .PHONY: explore
 explore: $(VENV)/.ready ## Model-check the core on every scenario (slow)
-	@$(RUN)/python -m tests.model.explore $(ARGS)
+	@$(RUN)/python -m tests.verification.model.explore $(ARGS)
 
 .PHONY: simulate
 simulate: $(VENV)/.ready ## Simulate three nodes under seeded faults; SEEDS=500 sets the number of runs
-	@$(RUN)/python -m tests.model.simulation $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
+	@$(RUN)/python -m tests.verification.model.simulation $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
 .PHONY: generated
 generated: $(VENV)/.ready ## Run random sagas under random faults on virtual time; SEEDS=3000 sets the number of runs
-	@$(RUN)/python -m tests.generated $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
+	@$(RUN)/python -m tests.verification.generated $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
 .PHONY: differential
 differential: $(VENV)/.ready ## Compare generated payload classes, values and bindings with plain Python
-	@$(RUN)/python -m tests.differential $(ARGS)
+	@$(RUN)/python -m tests.verification.differential $(ARGS)
 
 .PHONY: chaos
 chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, then audit (minutes; or ARGS=--short)
-	@$(RUN)/python -m tests.e2e.chaos $(ARGS)
+	@$(RUN)/python -m tests.verification.chaos $(ARGS)
 
 .PHONY: fault-matrix
 fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example sagas
@@ -183,15 +183,15 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example 
 
 .PHONY: planted
 planted: $(VENV)/.ready ## Count the planted bugs that the fault matrix finds, and its false alarms
-	@$(RUN)/python -m tests.planted --workers $(WORKERS) $(ARGS)
+	@$(RUN)/python -m tests.verification.planted --workers $(WORKERS) $(ARGS)
 
 .PHONY: fuzz
 fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to both databases, with and without authentication
-	@$(RUN)/python -m tests.fuzz $(ARGS)
+	@$(RUN)/python -m tests.verification.fuzz $(ARGS)
 
 .PHONY: agent-trees
 agent-trees: $(VENV)/.ready ## Run 1,000 seeded ADK agent trees with pauses, failures and restarts
-	@$(RUN)/python -m tests.agents $(ARGS)
+	@$(RUN)/python -m tests.sdk.adk $(ARGS)
 
 .PHONY: drain
 drain: $(VENV)/.ready ## Drain COUNT=5000 dead letters with one command at RATE=50 per second

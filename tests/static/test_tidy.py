@@ -50,34 +50,26 @@ def is_code(path: str) -> bool:
 
 
 ON_VIRTUAL_TIME = (
-    "tests/differential/",
-    "tests/agents/",
-    "tests/planted/",
-    "tests/unit/engine/test_cluster.py",
-    "tests/unit/engine/test_holds.py",
-    "tests/unit/engine/test_restore.py",
-    "tests/unit/testing/",
-    "tests/integration/client_driven/test_rules.py",
+    "tests/sdk/adk/",
+    "tests/sdk/testing/matrix/ticket_office.py",
+    "tests/sdk/testing/busy_run.py",
+    "tests/sdk/testing/waits.py",
     "tests/support/api/client_driven.py",
     "tests/support/client/rehearsed.py",
-    "tests/integration/client_driven/test_idle_sagas.py",
-    "tests/integration/client_driven/test_stream.py",
-    "tests/integration/flow/",
-    "tests/integration/http_steps/test_sagas.py",
-    "tests/unit/engine/test_memory_budget.py",
-    "tests/unit/engine/test_outages.py",
-    "tests/unit/engine/test_responses.py",
-    "tests/unit/engine/test_sleepers.py",
-    "tests/unit/engine/test_try_later.py",
+    "tests/system/control_flow/",
+    "tests/verification/differential/",
+    "tests/verification/planted/",
 )
-"""These tests run on virtual time, where sleeping is instant."""
+"""These suites and helpers run on virtual time, where sleeping is instant. Other modules have the marker."""
+
+VIRTUAL_TIME_MARKER = re.compile(r"pytest\.mark\.virtual_time\b")
 
 
 FAULT_SCHEDULES = (
-    "tests/model/simulation/",
-    "tests/e2e/chaos/",
-    "tests/e2e/compatibility/replica.py",
-    "tests/generated/",
+    "tests/verification/model/simulation/",
+    "tests/verification/chaos/",
+    "tests/system/compatibility/replica.py",
+    "tests/verification/generated/",
     "tests/support/generated/",
 )
 """These programs sleep to pace their load and to model latency."""
@@ -85,8 +77,9 @@ FAULT_SCHEDULES = (
 
 def is_test(path: str) -> bool:
     """Whether a file is test code that must not sleep."""
-    exempt = path == "tests/support/waiting.py" or path.startswith(ON_VIRTUAL_TIME)
-    return is_code(path) and path.startswith("tests/") and not exempt
+    if not (is_code(path) and path.startswith("tests/")) or path == "tests/support/waiting.py":
+        return False
+    return not (path.startswith(ON_VIRTUAL_TIME) or VIRTUAL_TIME_MARKER.search((CHECKOUT / path).read_text("utf-8")))
 
 
 def is_core(path: str) -> bool:

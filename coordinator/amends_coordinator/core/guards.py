@@ -1,7 +1,7 @@
 """The safety rules, one predicate each.
 
-tests/model/test_guards.py replaces each predicate in turn and requires the model checker to find a violation. Call them
-through the module, as in `guards.is_proof(...)`, so that the replacement takes effect.
+tests/verification/model/test_guards.py replaces each predicate in turn and requires the model checker to find a
+violation. Call them through the module, as in `guards.is_proof(...)`, so that the replacement takes effect.
 """
 
 from __future__ import annotations

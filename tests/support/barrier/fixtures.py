@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 from sqlalchemy import create_engine, text
 
-from tests.support.barrier.stage import Rig, make_tables, rig_at
+from tests.support.barrier.stage import Rig, Stage, make_tables, rig_at, staged
 from tests.support.combinations import combinations
 from tests.support.postgres import PostgresServer
 
@@ -62,3 +62,10 @@ async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
         opened = rig_at(url, plain=name.endswith("plain"))
     async with opened as rig:
         yield rig
+
+
+@pytest_asyncio.fixture
+async def stage(rig: Rig) -> AsyncIterator[Stage]:
+    """A running participant on that database. Each database and each session kind meets both transports."""
+    async with staged(rig, streamed=rig.plain != rig.on_postgres) as stage:
+        yield stage

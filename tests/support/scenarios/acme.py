@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
-    from tests.support.scenarios.coordinator import EmbeddedCoordinator
+    from tests.support.scenarios.coordinator import InProcessCoordinator
 
 CreateCharge = method(charges_pb2_grpc.ChargeServiceServicer.CreateCharge, CreateChargeRequest, Charge)
 GetCharge = method(charges_pb2_grpc.ChargeServiceServicer.GetCharge, GetChargeRequest, Charge)
@@ -78,7 +78,7 @@ async def acme(folder: Path, *arguments: str) -> AsyncGenerator[Acme]:
     assert "Traceback" not in process.log_text(), process.log_text()
 
 
-async def register_acme(coordinator: EmbeddedCoordinator, target: str) -> pb.Participant:
+async def register_acme(coordinator: InProcessCoordinator, target: str) -> pb.Participant:
     """Register the service as a static participant, using reflection."""
     request = pb.RegisterParticipantRequest(name="acme", connection=pb.StaticConnection(target=target))
     return (await coordinator.registry.RegisterParticipant(request)).participant

@@ -42,7 +42,7 @@ class LoopErrors:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EmbeddedCoordinator:
+class InProcessCoordinator:
     """An in-process coordinator and its client."""
 
     address: str
@@ -76,7 +76,7 @@ def announcement(
 
 
 @asynccontextmanager
-async def embedded_coordinator(data: Path, **given: object) -> AsyncGenerator[EmbeddedCoordinator]:
+async def in_process_coordinator(data: Path, **given: object) -> AsyncGenerator[InProcessCoordinator]:
     """Run a coordinator with its ledger in `data`. Fail on exit if asyncio reported an error."""
     quick: dict[str, object] = {
         "ledger_url": None if "ledger_url" in given else ledger_file(data / "ledger.db"),
@@ -92,7 +92,7 @@ async def embedded_coordinator(data: Path, **given: object) -> AsyncGenerator[Em
     try:
         address = await _first(ready, serving)
         async with grpc.aio.insecure_channel(address) as channel, SagaClient(address) as client:
-            yield EmbeddedCoordinator(
+            yield InProcessCoordinator(
                 address=address,
                 client=client,
                 channel=channel,

@@ -20,7 +20,7 @@ from tests.support.waiting import pause
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from tests.support.scenarios.coordinator import EmbeddedCoordinator
+    from tests.support.scenarios.coordinator import InProcessCoordinator
 
 BOUND_S = 30.0
 
@@ -29,7 +29,7 @@ BOUND_S = 30.0
 class OperatorClient:
     """A client of the operator API."""
 
-    coordinator: EmbeddedCoordinator
+    coordinator: InProcessCoordinator
 
     @property
     def stub(self) -> OperatorServiceStub:

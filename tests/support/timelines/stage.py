@@ -12,7 +12,7 @@ import grpc
 from amends import SagaClient
 from amends.v1 import registry_service_pb2, registry_service_pb2_grpc, saga_pb2
 from tests.support.api.samples import files_of
-from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
+from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.oracle import verify
@@ -42,7 +42,7 @@ class Stage:
     participant: Participant
     network: Network
     journal: Journal
-    here: EmbeddedCoordinator | None = None
+    here: InProcessCoordinator | None = None
     definitions: dict[str, Saga[Any, Any]] = field(default_factory=dict[str, "Saga[Any, Any]"])  # their own types each
     _seen: dict[str, saga_pb2.Saga] = field(default_factory=dict[str, saga_pb2.Saga])
 
@@ -112,7 +112,7 @@ async def staged(ledger_url: str, data: Path, **settings: object) -> AsyncGenera
         participant = await stack.enter_async_context(participating(journal))
         network = await stack.enter_async_context(between(journal, participant.address))
         given: dict[str, object] = {"ledger_url": ledger_url, "participant_lease_s": PARTICIPANT_LEASE_S}
-        here = await stack.enter_async_context(embedded_coordinator(data, **(given | settings)))
+        here = await stack.enter_async_context(in_process_coordinator(data, **(given | settings)))
         await announce(here.registry, network.address)
         stage = Stage(here.client, participant, network, journal, here)
         yield stage

@@ -1,6 +1,6 @@
 """The interface of durable storage.
 
-One conformance suite (tests/conformance/ledger) holds every adapter to these guarantees:
+One conformance suite (tests/coordinator/ledger/conformance) holds every adapter to these guarantees:
 
 * Durability (S11): a method's effect is on disk when it returns, and on any synchronous standby. So is every row that
   it read, except in `cluster`.

@@ -65,7 +65,7 @@ class Store(ABC):
     """The barrier's tables on one connection. Every method blocks.
 
     A statement begins a transaction if none is open. It raises `BarrierUseError` if the connection cannot run one that
-    the barrier alone commits. tests/conformance/barrier is the acceptance suite.
+    the barrier alone commits. tests/sdk/barrier/conformance is the acceptance suite.
     """
 
     transaction_name: ClassVar[str]

@@ -1,0 +1,1 @@
+"""TLS, authentication, authorization, redaction and overload limits."""

@@ -1,0 +1,309 @@
+"""Several engines on one shared in-memory ledger, in virtual time."""
+
+import asyncio
+import random
+from contextlib import AsyncExitStack, suppress
+from datetime import timedelta
+from functools import wraps
+
+import pytest
+
+from amends.testing import run
+from amends_coordinator.calls.shared_capacity import SharedCapacity, divide
+from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
+from amends_coordinator.engine.cluster.clock import LedgerClock
+from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
+from amends_coordinator.ports.engine import Actor, StartRequest
+from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.rehearsal import RehearsedClock
+from tests.support.engine.rig import LOST, rig, stored, succeed
+from tests.support.scenarios.sagas import steps
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+LEASE_S = 10
+ACTOR = Actor(actor="operator", claimed_actor="", reason="test")
+
+
+def clock(offset_s=0):
+    return RehearsedClock(asyncio.get_running_loop().time, begin=(1_800_000_000 + offset_s) * 10**6, seed="")
+
+
+class NetworkedLedger(MemoryLedger):
+    """Access fails while `is_down`, and takes `delay_s()` seconds otherwise."""
+
+    is_down = False
+    delay_s = staticmethod(lambda: 0)
+
+    async def _reading(self):
+        await asyncio.sleep(self.delay_s())
+        if self.is_down:
+            raise LedgerUnavailableError("injected")
+
+    async def _writing(self):
+        await self._reading()
+        return await super()._writing()
+
+
+class Cluster(AsyncExitStack):
+    def __init__(self):
+        super().__init__()
+        self.store = MemoryStore(shared=True, clock=clock().now)
+
+    async def add(self, answer=succeed, *, offset_s=0, **settings):
+        settings = {"sweep_interval_s": 1, "heartbeat_interval_s": 2} | settings
+        name, ledger = f"node-{len(self.store.nodes)}", NetworkedLedger(self.store)
+        return await self.enter_async_context(
+            rig(ledger, answer=answer, node=name, clock=LedgerClock(clock(offset_s)), check_leaks=False, **settings)
+        )
+
+    def saga(self, saga_id="s"):
+        return self.store.records[saga_id].stored.saga
+
+    @property
+    def fenced(self):
+        return [name for name, node in self.store.nodes.items() if node.fenced]
+
+
+def in_cluster(test):
+    """Run an async test in virtual time, with a new `Cluster` in place of the `cluster` fixture."""
+
+    async def main(options):
+        async with Cluster() as cluster:
+            await test(**options | {"cluster": cluster})
+
+    return wraps(test)(lambda **options: run(lambda: main(options)))
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+def takes(seconds):
+    async def answer(request):
+        await asyncio.sleep(seconds)
+        return await succeed(request)
+
+    return answer
+
+
+async def start(node, saga_id="s"):
+    saga = steps("a", "b", attempt_timeout=timedelta(minutes=2), by_key=True, timeout=timedelta(minutes=30))
+    definition = await node.ledger.put_definition(stored(saga))
+    await node.engine.start(StartRequest(saga_id=saga_id, definition=definition, input=b""))
+
+
+@pytest.mark.parametrize("offset_s", [0, 7_200, -7_200])
+@in_cluster
+async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
+    """S7, S12, L1: the adopter's wall clock may be off by more than the saga's timeout."""
+    first, second = await cluster.add(takes(5)), await cluster.add(offset_s=offset_s)
+    await start(first)
+    first.ledger.is_down = True
+    await asyncio.sleep(LEASE_S - 0.1)
+    assert (cluster.fenced, second.engine.membership.is_oldest) == ([], False)
+    await asyncio.sleep(2.2)
+    assert cluster.saga().state is SagaState.COMMITTED
+    assert second.engine.membership.is_oldest
+    first.ledger.is_down = False
+    with pytest.raises(NodeFencedError):
+        await first.running
+    assert first.participants.sides("s") == ["a/action#1"]
+    assert second.participants.sides("s") == ["a/action#2", "b/action#1"]
+
+
+@in_cluster
+async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
+    first, second = await cluster.add(takes(100)), await cluster.add()
+    await start(first)
+    await asyncio.sleep(0.5)
+
+    async def load_at_exit(saga_id):
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        loads.append(saga_id)
+        return await second.ledger.load(saga_id)
+
+    loads, first.ledger.load, first.ledger.is_down = [], load_at_exit, True
+    first.engine.nudge("s")
+    await asyncio.sleep(2 * LEASE_S)
+    first.ledger.is_down = False
+    with pytest.raises(NodeFencedError):
+        await first.running
+    await cluster.aclose()
+    assert (loads, first.telemetry.failures) == (["s"], [])
+
+
+@pytest.mark.timeline
+@pytest.mark.parametrize("stalls", [False, True])
+@in_cluster
+async def test_database_outage_fences_no_node(cluster, stalls):
+    """The outage lasts three leases, and the nodes reconnect seconds apart."""
+    nodes = [await cluster.add() for _ in range(3)]
+    await asyncio.sleep(3.5)
+    loop = asyncio.get_running_loop()
+    for number, node in enumerate(nodes):
+        end_s = loop.time() + 3 * LEASE_S + 2 * number
+        node.ledger.is_down = not stalls
+        node.ledger.delay_s = lambda end_s=end_s: stalls * max(0, end_s - loop.time())
+        loop.call_at(end_s, setattr, node.ledger, "is_down", False)
+    await asyncio.sleep(6 * LEASE_S)
+    assert cluster.fenced == []
+
+
+@in_cluster
+async def test_each_node_is_judged_by_its_own_lease(cluster):
+    await cluster.add(lease_ttl_s=90, heartbeat_interval_s=30)
+    await cluster.add()
+    await asyncio.sleep(100)
+    assert cluster.fenced == []
+
+
+@in_cluster
+async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
+    """S10, S11."""
+    owner, other = await cluster.add(takes(100)), await cluster.add()
+    await start(owner)
+    await asyncio.sleep(0.5)
+    owner.participants.answer = succeed
+    await other.engine.commands.abort("s", ACTOR)
+    assert (await owner.engine.wait("s", timeout_s=0)).saga.abort_requested
+    assert (await other.engine.wait("s", timeout_s=7)).saga.state is SagaState.COMPENSATED
+    assert (owner.telemetry.moved, other.telemetry.moved) == ([SagaState.COMPENSATING, SagaState.COMPENSATED], [])
+
+
+@in_cluster
+async def test_drain_leaves_no_unknown_outcome(cluster):
+    """S12: the drain outlasts the lease, and one saga is still being inserted when it begins."""
+    leaving, staying = await cluster.add(takes(20)), await cluster.add()
+    await start(leaving)
+    leaving.ledger.delay_s = lambda: 0.1
+    late = asyncio.create_task(start(leaving, "late"))
+    await asyncio.sleep(0.15)
+    await asyncio.gather(leaving.engine.stop(30), late)
+    assert cluster.fenced == []
+    await leaving.ledger.close()
+    for saga_id in ("s", "late"):
+        saga = (await staying.engine.wait(saga_id, timeout_s=2)).saga
+        assert saga.state is SagaState.COMMITTED
+        assert Outcome.UNKNOWN not in {attempt.outcome for intent in saga.intents for attempt in intent.attempts}
+
+
+@in_cluster
+async def test_only_the_saga_that_crashes_nodes_is_dead_lettered(cluster):
+    """L2: the other sagas have calls in flight at each of the first crashes."""
+    crashed = asyncio.Event()
+
+    async def answer(request):
+        if request.saga_id == "m-poison":
+            crashed.set()
+        return await takes(3)(request)
+
+    node = await cluster.add(answer)
+    for saga_id in ("a", "b", "y", "z", "m-poison"):
+        await start(node, saga_id)
+    for _ in range(6):
+        await asyncio.wait_for(crashed.wait(), 60)
+        crashed.clear()
+        node.ledger.is_down = True
+        await node.engine.stop(0)
+        node = await cluster.add(answer)
+    await asyncio.sleep(60)
+    assert not crashed.is_set()
+    assert {(cluster.saga(name).state, cluster.saga(name).dead_letters) for name in "abyz"} == {
+        (SagaState.COMMITTED, ())
+    }
+    (letter,) = cluster.saga("m-poison").dead_letters
+    assert letter.reason is DeadLetterReason.DRIVER_FAILED
+    await node.engine.commands.retry(letter.id, ACTOR, forced=False)
+    assert (await node.end("m-poison")).saga.state is SagaState.COMMITTED
+
+
+@pytest.mark.parametrize("step_s", [3_600, -2])
+@in_cluster
+async def test_node_follows_a_step_of_the_database_clock(cluster, step_s):
+    follower, database, times = LedgerClock(clock(99)), clock(), []
+    for _ in range(30):
+        follower.synchronize(database.now(), follower.elapsed_s())
+        times.append(follower.now())
+        database = clock(step_s)
+        await asyncio.sleep(1)
+    assert times == sorted(times)
+    assert follower.now() == pytest.approx(database.now(), abs=100)
+
+
+@in_cluster
+async def test_node_restarts_if_the_database_clock_goes_far_back(cluster):
+    node = await cluster.add()
+    cluster.store.clock = clock(-3_600).now
+    with pytest.raises(NodeFencedError, match="clock went back"):
+        await node.running
+
+
+@in_cluster
+async def test_unexpected_heartbeat_error_stops_the_engine(cluster):
+    """The process then exits with an error instead of running without heartbeats."""
+    node = await cluster.add()
+    node.ledger.heartbeat = lambda _: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        await node.running
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("capacity", [1, 2, 7])
+@in_cluster
+async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):
+    instance = InstanceRow(participant="p", instance_id="1", address="a", capacity=capacity, lease_end_time=0)
+    jitter, nodes, loads = random.Random(capacity), [], []
+    for name in "xyz":
+        ledger = NetworkedLedger(cluster.store)
+        await ledger.open(name, plans=None)
+        ledger.delay_s = lambda: jitter.random() / 5
+        nodes.append(SharedCapacity(ledger, node=name, clock=clock(), holds_lease=lambda: True))
+        cluster.callback(asyncio.create_task(nodes[-1].run()).cancel)
+
+    async def call(node):
+        def find():
+            return (node.acquire(instance) or True) if node.has_room(instance) else None
+
+        assert await node.wait("p", find, key="", urgent=False, timeout_s=600)
+        loads.append((node, sum(each.in_flight(instance) for each in nodes)))
+        await asyncio.sleep(jitter.random())
+        node.release(instance)
+
+    await asyncio.gather(*(call(node) for node in nodes for _ in range(60)))
+    assert max(load for _, load in loads) == capacity
+    assert {node for node, _ in loads[:60]} == set(nodes)
+    loads.clear()
+    await asyncio.gather(*(call(nodes[0]) for _ in range(60)))
+    assert max(load for _, load in loads) == capacity, "one busy node gets all slots"
+
+
+@pytest.mark.parametrize(("demand", "shares"), [((0, 0, 0), (3, 3, 3)), ((1, 9, 9), (1, 4, 4)), ((0, 0, 6), (1, 1, 7))])
+def test_capacity_is_divided_by_demand(demand, shares):
+    assert divide(9, dict(enumerate(demand)), seed="") == dict(enumerate(shares))
+
+
+def test_no_slot_is_granted_without_a_lease():
+    """S7: a queued call must not leave a node that may have been fenced."""
+    instance = InstanceRow(participant="p", instance_id="1", address="a", capacity=0, lease_end_time=0)
+    capacity = SharedCapacity(MemoryLedger(), node="x", clock=None, holds_lease=[False, True].pop)
+    assert [capacity.has_room(instance) for _ in range(2)] == [True, False]
+
+
+@in_cluster
+async def test_sagas_that_a_peer_with_a_clock_ahead_releases_are_resumed(cluster):
+    """L1: the peer stops after this node's own recovery, and leaves no orphans to trigger another."""
+
+    async def lost(_):
+        return LOST
+
+    cluster.store.clock = None  # each node keeps its own clock
+    ahead = await cluster.add(lost, offset_s=86_400)
+    await start(ahead)
+    node = await cluster.add()
+    await asyncio.sleep(3)
+    await ahead.engine.stop(1)
+    await ahead.ledger.close()
+    assert (await node.end("s")).saga.state is SagaState.COMMITTED

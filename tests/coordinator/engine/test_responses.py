@@ -1,0 +1,159 @@
+"""The limit on large responses in flight, and what a wait keeps in memory. All tests use virtual time."""
+
+import asyncio
+import weakref
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from amends import Retry, Saga
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.states import IntentState, Outcome, SagaState
+from amends_coordinator.engine.memory import responses
+from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
+from tests.coordinator.engine.test_cluster import ACTOR, in_cluster
+from tests.coordinator.engine.test_memory_budget import LARGE, start, states
+from tests.coordinator.engine.test_restore import HOUR
+from tests.support.scenarios.sagas import Do, Undo
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+LIMIT = 4
+BUDGET = 1 << 30
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+@pytest.fixture(autouse=True)
+def few_calls(monkeypatch):
+    create = responses.ResponseLimiter.__init__
+    monkeypatch.setattr(responses.ResponseLimiter, "__init__", lambda self, _: create(self, 1))
+    monkeypatch.setattr(responses, "LEAST_CALL_COUNT", LIMIT)
+    monkeypatch.setattr(responses, "UNANSWERED_ITEM_COUNT", 2 * LIMIT)
+
+
+def one_step(**options):
+    saga = Saga("one-step", input=ScenarioInput)
+    saga.step("a", Do(name="a"), timeout=HOUR, **options).compensated_by(Undo(name="a"))
+    return saga
+
+
+class Participant:
+    """Counts the actions in flight. One takes a second, or `hang_s` in a numbered saga."""
+
+    def __init__(self, size_bytes, hang_s=1):
+        self.hang_s = hang_s
+        self.response = DoResponse(name="r" * size_bytes).SerializeToString()
+        self.calls, self.active, self.most = Counter(), 0, 0
+
+    async def answer(self, request):
+        self.calls[request.saga_id] += 1
+        self.active += 1
+        self.most = max(self.most, self.active)
+        await asyncio.sleep(self.hang_s if request.saga_id.isdigit() else 1)
+        self.active -= 1
+        return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=self.response)
+
+
+@pytest.mark.parametrize(("size_bytes", "most"), [(LARGE, LIMIT), (10, 20)])
+@in_cluster
+async def test_only_calls_with_large_responses_take_turns(cluster, size_bytes, most):
+    """L1."""
+    participant = Participant(size_bytes)
+    node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
+    await start(node, one_step(), ["first"])
+    await node.end("first")
+    await start(node, one_step(), range(20))
+    await asyncio.sleep(10)
+    assert (participant.most, states(cluster)) == (most, {SagaState.COMMITTED: 21})
+
+
+async def node_without_turns(cluster):
+    """Return a node whose turns are all held by calls that hang, and its participant."""
+    participant = Participant(LARGE, hang_s=3_000)
+    node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
+    await start(node, one_step(), ["first"])
+    await node.end("first")
+    await start(node, one_step(), range(LIMIT))
+    return node, participant
+
+
+@in_cluster
+async def test_abort_withdraws_an_action_that_waits_for_its_turn(cluster):
+    """S10."""
+    node, participant = await node_without_turns(cluster)
+    await start(node, one_step(), ["late"])
+    await node.engine.commands.abort("late", ACTOR)
+    await asyncio.sleep(1)
+    assert cluster.saga("late").state is SagaState.COMPENSATED
+    assert not participant.calls["late"]
+
+
+@in_cluster
+async def test_stopping_node_leaves_a_call_that_waits_for_its_turn_unsent(cluster):
+    node, participant = await node_without_turns(cluster)
+    await start(node, one_step(at_most_once=True), ["late"])
+    await asyncio.sleep(1)
+    await node.engine._supervisor.stop(1)
+    await cluster.add(participant.answer)
+    assert [attempt.outcome for attempt in cluster.saga("late").intents[0].attempts] == [Outcome.NOT_SENT]
+
+
+@in_cluster
+async def test_hung_participant_takes_no_turns_from_another_with_the_same_method(cluster):
+    """L2."""
+    node, _ = await node_without_turns(cluster)
+    await start(node, one_step(participant="other"), ["other"])
+    await asyncio.sleep(2)
+    assert cluster.saga("other").state is SagaState.COMMITTED
+
+
+@in_cluster
+async def test_best_effort_step_waits_for_its_turn_for_about_one_budget(cluster):
+    """L2."""
+    node, _ = await node_without_turns(cluster)
+    saga, retry = Saga("optional", input=ScenarioInput), Retry(total_timeout=timedelta(seconds=10))
+    saga.retriable("a", Do(name="a"), best_effort=True, timeout=HOUR, retry=retry)
+    await start(node, saga, ["optional"])
+    await asyncio.sleep(20)
+    assert [intent.state for intent in cluster.saga("optional").intents] == [IntentState.FAILED]
+
+
+@in_cluster
+async def test_items_are_limited_until_their_method_has_responded(cluster):
+    limiter, route = responses.ResponseLimiter(1), responses.Route("p", "m")
+    assert (limiter.limits("m", "each.0"), limiter.limits("m", "plain")) == (True, False)
+    turns = [asyncio.create_task(limiter.acquire(route, str(number), 10)) for number in range(5 * LIMIT)]
+    await asyncio.sleep(1)
+    assert sum(turn.done() for turn in turns) == 2 * LIMIT
+    turns.pop().cancel()
+    limiter.record("m", 10)
+    limiter.release(route)
+    assert all(await asyncio.gather(*turns))
+    assert not limiter.limits("m", "each.0")
+
+
+@in_cluster
+async def test_wait_does_not_keep_a_large_sleeping_saga_in_memory(cluster, monkeypatch):
+    saga = Saga("sleeper", input=ScenarioInput)
+    saga.wait_for("approval", DoResponse, timeout=HOUR)
+    node, loaded = await cluster.add(), []
+    await start(node, saga, ["s"], LARGE)
+    await asyncio.sleep(1)
+    load = node.ledger.load_outline
+
+    async def load_copy(saga_id):
+        stored = await load(saga_id)
+        loaded.append(weakref.ref(copy := replace(stored.saga)))
+        return replace(stored, saga=copy)
+
+    monkeypatch.setattr(node.ledger, "load_outline", load_copy)
+    waiting = asyncio.create_task(node.engine.wait("s", timeout_s=10))
+    await asyncio.sleep(5)
+    assert [each() for each in loaded] == [None]
+    assert len((await waiting).saga.input) > LARGE

@@ -1,0 +1,113 @@
+"""Sleeping sagas stay in the ledger when their node leaves, and still wake on time. All tests use virtual time."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from amends import Retry
+from amends_coordinator.core.model.client import Commit
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
+from scenario.v1.scenario_pb2 import DoResponse
+from tests.coordinator.engine.test_cluster import ACTOR, in_cluster
+from tests.coordinator.engine.test_restore import HOUR, open_saga, order, start
+from tests.support.engine.rig import LOST, REFUSED, succeed
+from tests.support.scenarios.sagas import Do
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+EVERYTHING = HoldKey(HoldScope.EVERYTHING)
+SLEEP_S = 600
+SLEEP = timedelta(seconds=SLEEP_S)
+
+ways_to_leave = pytest.mark.parametrize("how", ["stop", "crash", "restart", "rolling restart"])
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+async def hand_over(cluster, node, how):
+    """Replace `node` after 100 s. Check at 200 s that nothing has claimed or written the saga, and return a node."""
+    peer = None if how == "restart" else await cluster.add()
+    await asyncio.sleep(100)
+    before = cluster.store.records["s"].stored
+    node.running.cancel()
+    await node.engine.stop(0)
+    if how == "crash":
+        node.ledger.abandon()
+    else:
+        await node.ledger.close()
+    if how == "rolling restart":
+        await peer.engine.stop(0)
+        await peer.ledger.close()
+    if "restart" in how:
+        peer = await cluster.add()
+    await asyncio.sleep(100)
+    found = cluster.store.records["s"].stored
+    assert (found.saga, found.version, found.owner, found.crash_count) == (before.saga, before.version, None, 0)
+    return peer
+
+
+@ways_to_leave
+@pytest.mark.parametrize("wake", ["signal", "abort", "timeout"])
+@in_cluster
+async def test_saga_that_waits_for_a_signal(cluster, how, wake):
+    """L1."""
+    saga = order()
+    saga.wait_for("approval", DoResponse, timeout=SLEEP)
+    await start(node := await cluster.add(), saga)
+    node = await hand_over(cluster, node, how)
+    if wake == "signal":
+        await node.engine.commands.signal("s", ACTOR, step="approval", payload=b"")
+    elif wake == "abort":
+        await node.engine.commands.abort("s", ACTOR)
+    else:
+        await asyncio.sleep(SLEEP_S - 201)
+        assert cluster.saga().state is SagaState.RUNNING
+    await asyncio.sleep(2.5)
+    assert cluster.saga().state is (SagaState.COMMITTED if wake == "signal" else SagaState.COMPENSATED)
+
+
+@pytest.mark.slow
+@ways_to_leave
+@pytest.mark.parametrize("sleep", ["retry", "hold", "dead letter"])
+@in_cluster
+async def test_saga_that_waits_to_call(cluster, how, sleep):
+    """L1."""
+
+    async def answer(request):
+        return LOST if sleep == "retry" else await succeed(request) if request.step == "a" else REFUSED
+
+    node = await cluster.add(answer)
+    saga = order(retry=Retry(initial_delay=2 * SLEEP, maximum_delay=2 * SLEEP, total_timeout=HOUR))
+    saga.retriable("b", Do(name="b"), retry=Retry(total_timeout=SLEEP / 60))
+    if sleep == "hold":
+        await node.engine.commands.place_hold(EVERYTHING, ACTOR)
+    await start(node, saga)
+    node = await hand_over(cluster, node, how)
+    if sleep == "hold":
+        await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+    elif sleep == "dead letter":
+        await node.engine.commands.retry(cluster.saga().dead_letters[0].id, ACTOR, forced=False)
+    if sleep != "dead letter":
+        await asyncio.sleep(max(0, cluster.saga().due_time - cluster.store.clock()) / 1e6)
+    await asyncio.sleep(1.5)
+    assert cluster.saga().state is SagaState.COMMITTED
+
+
+@ways_to_leave
+@pytest.mark.parametrize("returns", [True, False])
+@in_cluster
+async def test_idle_timeout_counts_from_the_handover(cluster, how, returns):
+    """S12, L1: the saga is loaded at its old deadline, which neither ends nor restarts the timeout."""
+    await open_saga(node := await cluster.add(), idle_s=SLEEP_S, timeout=HOUR)
+    node = await hand_over(cluster, node, how)
+    await asyncio.sleep(SLEEP_S - 101)
+    assert cluster.saga().state is SagaState.RUNNING
+    if returns:
+        await node.engine.clients.submit("s", Commit(1))
+    await asyncio.sleep(16)
+    assert cluster.saga().state is (SagaState.COMMITTED if returns else SagaState.COMPENSATED)

@@ -1,0 +1,1 @@
+"""The public API: validation, errors, and calls over real gRPC."""

@@ -1,0 +1,18 @@
+"""Provides a real grpcurl."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.coordinator.grpc_api.grpcurl.tool import find_grpcurl
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+@pytest.fixture(scope="session")
+def grpcurl(request: pytest.FixtureRequest) -> Path:
+    """The grpcurl binary. It is built only if the run selects the `grpcurl` marker."""
+    return find_grpcurl(asked_for="grpcurl" in str(request.config.getoption("markexpr")))

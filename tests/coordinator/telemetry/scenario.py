@@ -1,0 +1,86 @@
+"""A coordinator that has recorded every metric and has one dead letter."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+import grpc
+import pytest
+
+from amends import Retry
+from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
+from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.processes import free_port
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
+from tests.support.scenarios.sagas import steps
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+    from pathlib import Path
+
+    from tests.support.scenarios.coordinator import InProcessCoordinator
+
+BOUND = timedelta(seconds=60)
+NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="no")
+SILENT = Reply(code=grpc.StatusCode.DEADLINE_EXCEEDED)
+NOTHING_THERE = Reply(code=grpc.StatusCode.NOT_FOUND)
+SOON = Retry(
+    initial_delay=timedelta(milliseconds=5),
+    maximum_delay=timedelta(milliseconds=5),
+    maximum_refusal_count=1,
+)
+STUCK = "order-1043"
+"""The saga whose compensation was refused."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AlertScenario:
+    coordinator: InProcessCoordinator
+    participant: RawSteps
+    metrics_port: int
+    letter: str
+
+    async def retry(self) -> None:
+        """Retry the dead letter, which now succeeds."""
+        self.participant.plan["a/compensation"] = [Reply()]
+        stub = operator_service_pb2_grpc.OperatorServiceStub(self.coordinator.channel)
+        request = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=self.letter, reason="mended")
+        await stub.RetryDeadLetter(request)
+
+
+@asynccontextmanager
+async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
+    """Produce a committed, a compensated, an unproven and a dead-lettered saga, and a refused start."""
+    metrics_port = free_port()
+    settings: dict[str, object] = {
+        "prometheus_port": metrics_port,
+        "metrics_interval_s": 0.1,
+        "participant_lease_s": 3_600,
+        "connect_gate_s": 20,
+    }
+    async with in_process_coordinator(data, **settings) as coordinator, raw_steps() as participant:
+        await coordinator.announce("steps", participant.address)
+        await run(coordinator, "order-1042")
+        participant.plan["b/action"] = [NO]
+        await run(coordinator, "order-1041")
+        participant.plan["a/compensation"] = [NO]
+        await run(coordinator, STUCK)
+        participant.plan = {"c/action": [SILENT], "c/compensation": [NOTHING_THERE]}
+        await run(coordinator, "order-1040", "c")
+        participant.plan = {"b/action": [NO], "a/compensation": [NO]}
+        with pytest.raises(grpc.aio.AioRpcError):
+            await coordinator.sagas.StartSaga(saga_service_pb2.StartSagaRequest())
+        operator = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
+        letters = (await operator.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters
+        (letter,) = (each.dead_letter_id for each in letters)
+        yield AlertScenario(coordinator=coordinator, participant=participant, metrics_port=metrics_port, letter=letter)
+
+
+async def run(coordinator: InProcessCoordinator, saga_id: str, *names: str) -> None:
+    retry = replace(SOON, total_timeout=timedelta(milliseconds=100)) if names else SOON
+    saga = steps(*(names or ("a", "b")), retry=retry, undo_retry=retry, by_key=bool(names))
+    await coordinator.client.run(saga, ScenarioInput(amount=1), saga_id=saga_id, timeout=BOUND)

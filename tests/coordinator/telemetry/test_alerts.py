@@ -1,0 +1,260 @@
+"""Alerts and the dashboard use exported metrics, and each alert has a working runbook."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shlex
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
+from urllib.request import urlopen
+
+import psycopg
+import pytest
+
+from amends.v1.error_reason_pb2 import ErrorReason
+from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.metrics import OUTCOMES
+from tests.coordinator.telemetry.queries import (
+    ALERTS,
+    ALERTS_TEST,
+    CHECKOUT,
+    DEPLOY,
+    alerts,
+    dashboard_queries,
+    query_terms,
+)
+from tests.coordinator.telemetry.scenario import STUCK, AlertScenario, alert_scenario
+from tests.coordinator.telemetry.scrape import Samples, scrape, value
+from tests.support.processes import free_port, spawn_async
+from tests.support.waiting import pause
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Iterator
+    from pathlib import Path
+
+pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
+
+PROMTOOL_BOUND_S = 240
+RUNBOOKS = CHECKOUT / "docs" / "guides" / "alerts.md"
+NO_PROMTOOL = "promtool is not installed (Debian package: prometheus)"
+NO_PROMETHEUS = "Prometheus is not installed (Debian package: prometheus)"
+CHANGES = {"retry", "resolve", "run-now"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Runbook:
+    """A section of docs/guides/alerts.md about one alert."""
+
+    name: str
+    text: str
+
+    def blocks(self, language: str) -> Iterator[str]:
+        for found in re.finditer(rf"^```{language}\n(.*?)^```$", self.text, re.MULTILINE | re.DOTALL):
+            yield found[1]
+
+
+def runbooks() -> list[Runbook]:
+    sections = re.split(r"^(?=##+ )", RUNBOOKS.read_text("utf-8"), flags=re.MULTILINE)
+    titled = ((re.match(r"## (Amends\w+)\n", section), section) for section in sections)
+    return [Runbook(name=title[1], text=section) for title, section in titled if title is not None]
+
+
+def promtool(*arguments: str) -> None:
+    program = shutil.which("promtool")
+    if program is None:
+        pytest.skip(NO_PROMTOOL)
+    done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False, timeout=PROMTOOL_BOUND_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.timeout(PROMTOOL_BOUND_S + 30)
+def test_alert_rules_pass_their_promtool_tests() -> None:
+    promtool("test", "rules", str(ALERTS_TEST))
+    text = ALERTS_TEST.read_text("utf-8")
+    assert {alert.name for alert in alerts(ALERTS.read_text("utf-8"))} == set(re.findall(r"alertname: (\w+)", text))
+
+
+def test_dashboard_queries_and_prometheus_config_are_valid(tmp_path: Path) -> None:
+    rules = [{"record": f"panel:{number}", "expr": query} for number, query in enumerate(dashboard_queries())]
+    written = tmp_path / "dashboard.yaml"
+    written.write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
+    promtool("check", "rules", str(written))
+    promtool("check", "config", str(DEPLOY / "prometheus.yaml"))
+
+
+def faults(query: str, page: Samples) -> Iterator[str]:
+    """Yield the series, labels and values that a query uses but the coordinator does not export."""
+    wanted = query_terms(query)
+    exported = {name for name, _ in page}
+    labels = {label for name, pairs in page if name in wanted.series for label, _ in pairs}
+    yield from (f"no series {name}" for name in wanted.series - exported)
+    yield from (f"no label {label}" for label in wanted.labels - labels)
+    known = {(label, text) for _, pairs in page for label, text in pairs}
+    known |= {(names.LABEL_REASON, name.removeprefix("ERROR_REASON_").lower()) for name in ErrorReason.keys()}  # noqa: SIM118 - an enum's wrapper is no dict
+    known |= {(names.LABEL_OUTCOME, outcome) for outcome in OUTCOMES.values()}
+    yield from (f"no {label} {text!r}" for label, text in wanted.values - known)
+
+
+async def page_with_everything(port: int) -> Samples:
+    metrics = {text.replace(".", "_") for name, text in vars(names).items() if name.startswith("METRIC_")}
+
+    def missing(page: Samples) -> set[str]:
+        return {metric for metric in metrics if not any(name.startswith(metric) for name, _ in page)}
+
+    while missing(page := await scrape(port)):
+        await pause()
+    return page
+
+
+async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> None:
+    async with alert_scenario(tmp_path) as scene:
+        page = await page_with_everything(scene.metrics_port)
+    queries = [*dashboard_queries(), *(alert.expression for alert in alerts(ALERTS.read_text("utf-8")))]
+    assert {query: found for query in queries if (found := [*faults(query, page)])} == {}
+    shown = {_metric(name) for query in dashboard_queries() for name in query_terms(query).series}
+    assert {_metric(name) for name, _ in page if name.startswith("amends_")} == shown
+    assert labels_on(page) == {name.replace(".", "_"): set(labels) for name, labels in names.LABELS.items()}
+    for wrong in (
+        'amends_saga_ended{outcome="committed"} > 0',
+        "sum by (defintion) (amends_saga_started_total)",
+        'amends_saga_running{state="compensationfailed"} > 0',
+    ):
+        assert [*faults(wrong, page)], f"nothing is found wrong with {wrong}"
+
+
+def labels_on(page: Samples) -> dict[str, set[str]]:
+    metrics = sorted(
+        (text.replace(".", "_") for name, text in vars(names).items() if name.startswith("METRIC_")), key=len
+    )
+    found: dict[str, set[str]] = {}
+    for series, pairs in page:
+        metric = next((name for name in reversed(metrics) if series.startswith(name)), "")
+        if labels := {label for label, _ in pairs} - {"le"}:
+            found.setdefault(metric, set()).update(labels)
+    return {metric: labels for metric, labels in found.items() if metric}
+
+
+def _metric(series: str) -> str:
+    return re.sub(r"_(bucket|sum|count)$", "", series)
+
+
+def test_every_alert_has_a_runbook() -> None:
+    """Alerts and runbooks match one to one, and each runbook has a command to run."""
+    rules, pages = alerts(ALERTS.read_text("utf-8")), runbooks()
+    assert [rule.name for rule in rules] == [page.name for page in pages]
+    for rule, page in zip(rules, pages, strict=True):
+        assert rule.runbook == f"docs/guides/alerts.md#{rule.name.lower()}"
+        assert [*page.blocks("sh"), *page.blocks("sql")], f"{rule.name} has no command"
+
+
+async def test_runbook_commands_work(tmp_path: Path) -> None:
+    async with alert_scenario(tmp_path) as scene:
+        commands = [line for runbook in runbooks() for block in runbook.blocks("sh") for line in block.splitlines()]
+        ours = [*dict.fromkeys(command for command in commands if command.startswith("amends "))]
+        assert ours
+        await run_amends_commands(ours, scene)
+        for command in dict.fromkeys(command for command in commands if command not in ours):
+            await run_shell_command(command, scene)
+        await asyncio.to_thread(try_statements, tmp_path / "ledger.db")
+
+
+async def run_amends_commands(commands: list[str], scene: AlertScenario) -> None:
+    """Run `amends` commands. A change may be refused because another runbook already made it."""
+    arguments = [shlex.split(filled_in(command, scene))[1:] for command in commands]
+    async with spawn_async(
+        *(sys.executable, "-m", "tests.coordinator.telemetry.commands"),
+        env={**os.environ, "AMENDS_COORDINATOR": scene.coordinator.address},
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+    ) as running:
+        results, _ = await running.communicate(json.dumps(arguments).encode())
+    for command, words, (exit_code, output) in zip(commands, arguments, json.loads(results), strict=True):
+        changes = not CHANGES.isdisjoint(words)
+        assert exit_code == 0 or (changes and exit_code == 1), f"{command}\n{output}"
+
+
+async def run_shell_command(command: str, scene: AlertScenario) -> None:
+    if shutil.which(command.split()[0]) is None:
+        return
+    async with spawn_async(
+        "sh", "-c", filled_in(command, scene), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+    ) as running:
+        output, _ = await running.communicate()
+    assert (running.returncode, output != b"") == (0, True), f"{command}\n{output.decode()}"
+
+
+def filled_in(command: str, scene: AlertScenario) -> str:
+    given = command.replace("LETTER", scene.letter).replace("ID", STUCK)
+    given = given.replace("localhost:7070", scene.coordinator.address)
+    return given.replace("localhost:9464", f"localhost:{scene.metrics_port}")
+
+
+def try_statements(ledger: Path) -> None:
+    with closing(sqlite3.connect(f"file:{ledger}?mode=ro", uri=True)) as connection:
+        for statement in statements():
+            connection.execute(statement).fetchall()
+
+
+def statements() -> list[str]:
+    return [statement for runbook in runbooks() for statement in runbook.blocks("sql")]
+
+
+def test_runbook_sql_works_on_postgresql(postgres_ledger: str) -> None:
+    assert statements()
+    with psycopg.connect(postgres_ledger) as connection:
+        for statement in statements():
+            connection.execute(statement.encode()).fetchall()
+
+
+@asynccontextmanager
+async def prometheus(folder: Path, target_port: int) -> AsyncGenerator[Callable[[str], Any]]:
+    """Run Prometheus with our rules and yield a function that queries its API."""
+    program = shutil.which("prometheus")
+    if program is None:
+        pytest.skip(NO_PROMETHEUS)
+    port = free_port()
+    text = (DEPLOY / "prometheus.yaml").read_text("utf-8").replace("15s", "1s")
+    text = text.replace("localhost:9464", f"127.0.0.1:{target_port}")
+    (folder / "prometheus.yaml").write_text(text)
+    shutil.copy(ALERTS, folder)
+    places = ["--config.file", folder / "prometheus.yaml", "--storage.tsdb.path", folder / "data"]
+
+    def ask(path: str) -> Any:
+        with urlopen(f"http://127.0.0.1:{port}/api/v1/{path}", timeout=10) as answer:
+            return json.load(answer)["data"]
+
+    async with spawn_async(program, *places, "--web.listen-address", f"127.0.0.1:{port}"):
+        yield ask
+
+
+async def test_real_prometheus_fires_and_resolves_alerts(tmp_path: Path) -> None:
+    wanted = {"AmendsCompensationFailed", "AmendsDeadLetterOpen"}
+    folder = tmp_path / "prometheus"
+    folder.mkdir()
+
+    def firing() -> set[str]:
+        try:
+            return {each["labels"]["alertname"] for each in ask("alerts")["alerts"] if each["state"] == "firing"}
+        except OSError:  # it isn't up yet
+            return set()
+
+    async with alert_scenario(tmp_path) as scene, prometheus(folder, scene.metrics_port) as ask:
+        while not wanted <= await asyncio.to_thread(firing):
+            await pause()
+        for query in dashboard_queries():
+            answered = await asyncio.to_thread(ask, f"query?{urlencode({'query': query})}")
+            assert answered["resultType"] == "vector", query
+        await scene.retry()
+        while wanted & await asyncio.to_thread(firing):
+            await pause()
+        page = await scrape(scene.metrics_port)
+        assert value(page, "amends_saga_running", state="compensation_failed") == 0

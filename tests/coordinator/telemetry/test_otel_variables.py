@@ -1,0 +1,153 @@
+"""The standard OTEL_* variables, checked against real OTLP receivers."""
+
+import asyncio
+import os
+
+import pytest
+
+from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.settings import Settings, SettingsError
+from amends_coordinator.system import SystemClock
+from amends_coordinator.telemetry.exporters import Exports
+from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.coordinator.telemetry.scenario import NO
+from tests.coordinator.telemetry.scrape import scrape
+from tests.support.api.samples import compiled_errand, failed_saga
+from tests.support.processes import free_port
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.raw import raw_steps
+from tests.support.scenarios.sagas import steps
+from tests.support.telemetry.backends import absent
+from tests.support.telemetry.receiver import http_endpoint, receiver
+
+pytestmark = [pytest.mark.telemetry, pytest.mark.infrastructure]
+
+PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331"
+
+
+@pytest.fixture
+def otel(monkeypatch):
+    """Sets OTEL_* variables, given without their prefix."""
+
+    def set_variables(**variables):
+        for name, value in variables.items():
+            monkeypatch.setenv(f"OTEL_{name}", value)
+
+    for name in [name for name in os.environ if name.startswith("OTEL_")]:
+        monkeypatch.delenv(name)
+    # Shutdown then flushes everything even on a busy machine, so tests can assert that something was not sent.
+    monkeypatch.setattr("amends_coordinator.telemetry.exporters.SHUTDOWN_BOUND_S", 15)
+    set_variables(EXPORTER_OTLP_TIMEOUT="10000")
+    return set_variables
+
+
+async def run_failing_saga(tmp_path, *metadata, **settings):
+    """Run one saga that rolls back, stop the coordinator, and return the metadata that the participant saw."""
+    async with (
+        in_process_coordinator(tmp_path, connect_gate_s=20, **settings) as coordinator,
+        raw_steps({"a": [NO]}) as participant,
+    ):
+        await coordinator.announce("steps", participant.address)
+        definition = steps("a").definition()
+        await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=definition))
+        request = pb.StartSagaRequest(saga_id="s-1", definition_name=definition.name, wait_timeout={"seconds": 30})
+        request.input.Pack(ScenarioInput())
+        await coordinator.sagas.StartSaga(request, metadata=metadata)
+    return participant.seen[0].metadata
+
+
+@pytest.mark.parametrize(
+    ("variables", "spans", "metrics"),
+    [
+        ({"EXPORTER_OTLP_COMPRESSION": "none", "TRACES_EXPORTER": ""}, True, True),
+        ({"SDK_DISABLED": "TRUE"}, False, False),
+        ({"TRACES_EXPORTER": "none"}, False, True),
+        ({"METRICS_EXPORTER": "none"}, True, False),
+    ],
+)
+async def test_signals_can_be_disabled(otel, sink, tmp_path, variables, spans, metrics):
+    otel(EXPORTER_OTLP_ENDPOINT=f"http://{sink.address}", **variables)
+    await run_failing_saga(tmp_path)
+    assert (bool(sink.spans), bool(sink.series)) == (spans, metrics)
+
+
+@pytest.mark.parametrize(
+    ("sampler", "argument", "parent_flags", "sampled"),
+    [
+        ("always_off", "", "01", False),
+        ("always_on", "", "00", True),
+        ("traceidratio", "0.4", "01", False),
+        ("traceidratio", "0.6", "00", True),
+        ("parentbased_always_on", "", "00", False),
+        ("parentbased_traceidratio", "0", "01", True),
+    ],
+)
+async def test_sampler(otel, sink, tmp_path, *, sampler, argument, parent_flags, sampled):
+    otel(EXPORTER_OTLP_ENDPOINT=f"http://{sink.address}", TRACES_SAMPLER=sampler, TRACES_SAMPLER_ARG=argument)
+    seen = await run_failing_saga(tmp_path, ("traceparent", f"{PARENT}-{parent_flags}"))
+    assert bool(sink.spans) == seen["traceparent"].endswith("-01") == sampled
+
+
+async def test_http_protobuf_appends_the_signal_path(otel, sink, tmp_path):
+    with http_endpoint(sink) as (url, requests):
+        otel(EXPORTER_OTLP_ENDPOINT=f"{url}/otlp/", EXPORTER_OTLP_PROTOCOL="http/protobuf", SERVICE_NAME="checkout")
+        otel(EXPORTER_OTLP_HEADERS="x-key=1", EXPORTER_OTLP_COMPRESSION="gzip", ATTRIBUTE_VALUE_LENGTH_LIMIT="5")
+        await run_failing_saga(tmp_path)
+    assert {path: each["x-key"] for path, each in requests.items()} == {"/otlp/v1/traces": "1", "/otlp/v1/metrics": "1"}
+    assert [span.service for span in sink.spans] == ["checkout"] * 2
+    assert sink.spans[0]["amends.saga.state"] == "COMPE"
+    assert sink.value("amends.saga.started", definition="scenario-a") == 1
+
+
+async def test_each_signal_has_its_own_endpoint_and_loopback_skips_the_proxy(otel, sink, tmp_path, monkeypatch):
+    async with receiver() as traces, absent() as proxy:
+        with http_endpoint(traces) as (url, requests):
+            otel(EXPORTER_OTLP_TRACES_ENDPOINT=f"{url}/my-traces", EXPORTER_OTLP_TRACES_PROTOCOL="http/protobuf")
+            otel(EXPORTER_OTLP_METRICS_ENDPOINT=sink.address, EXPORTER_OTLP_INSECURE="true")
+            monkeypatch.setenv("http_proxy", proxy)
+            for name in ("no_proxy", "NO_PROXY", "https_proxy", "grpc_proxy"):
+                monkeypatch.delenv(name, raising=False)
+            exports = Exports(Settings.load().telemetry(), clock=SystemClock(), node_name="")
+            exports.traces.saga_moved(failed_saga(compiled_errand()).saga)
+            await asyncio.to_thread(exports.close)
+    assert list(requests) == ["/my-traces"]
+    assert (bool(traces.spans), bool(sink.series), sink.spans) == (True, True, [])
+
+
+@pytest.mark.parametrize(("propagators", "expected"), [("", "tenant=caf%C3%A9;p=1"), ("tracecontext", None)])
+async def test_baggage_and_tracestate_are_propagated(otel, sink, tmp_path, propagators, expected):
+    otel(EXPORTER_OTLP_ENDPOINT=f"http://{sink.address}", PROPAGATORS=propagators)
+    metadata = {"traceparent": f"{PARENT}-01", "tracestate": "vendor=1", "baggage": "tenant=caf%C3%A9;p=1"}
+    seen = await run_failing_saga(tmp_path, *metadata.items())
+    assert (seen.get("baggage"), seen["tracestate"]) == (expected, "vendor=1")
+    assert {span.trace_state for span in sink.spans} == {"vendor=1"}
+
+
+async def test_prometheus_exporter(otel, tmp_path):
+    port = free_port()
+    otel(METRICS_EXPORTER="prometheus", EXPORTER_PROMETHEUS_PORT=str(port))
+    async with in_process_coordinator(tmp_path):
+        assert ("amends_node_fenced_total", frozenset()) in await scrape(port)
+
+
+def test_amends_settings_take_precedence(otel):
+    otel(EXPORTER_OTLP_TRACES_ENDPOINT="http://b:1", TRACES_SAMPLER="always_off", METRIC_EXPORT_INTERVAL="500")
+    config = Settings.load().telemetry()
+    assert (config.otlp_traces.timeout_s, config.otlp_metrics, config.ratio, config.interval_s) == (10, None, 0, 0.5)
+    config = Settings.load(otlp_endpoint="http://a:1", trace_ratio=1, metrics_interval_s=10).telemetry()
+    assert (config.otlp_traces.endpoint, config.ratio, config.interval_s) == ("http://a:1", 1, 10)
+    assert not Settings.load(otlp_endpoint="").telemetry().enabled
+
+
+def test_invalid_values_are_ignored_with_a_warning(otel):
+    otel(TRACES_SAMPLER="traceidratio", TRACES_SAMPLER_ARG="nan", TRACES_EXPORTER="zipkin", SDK_DISABLED="1")
+    config = Settings.load().telemetry()
+    assert set(config.warnings) == {"OTEL_TRACES_SAMPLER_ARG", "OTEL_TRACES_EXPORTER", "OTEL_SDK_DISABLED"}
+    assert (config.ratio, config.enabled) == (1, False)
+
+
+async def test_invalid_endpoint_names_its_variable_and_hides_its_password(otel, tmp_path):
+    otel(EXPORTER_OTLP_TRACES_ENDPOINT="http://user:s3cret@127.0.0.1:port")
+    with pytest.raises(SettingsError, match="OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is not a valid URL") as caught:
+        await run_failing_saga(tmp_path)
+    assert "s3cret" not in str(caught.value)

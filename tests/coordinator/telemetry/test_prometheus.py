@@ -1,0 +1,106 @@
+"""The Prometheus endpoint."""
+
+from __future__ import annotations
+
+import socket
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+import grpc
+import pytest
+
+from amends.v1 import saga_service_pb2
+from amends_coordinator.bootstrap import serve
+from amends_coordinator.settings import Settings, SettingsError
+from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.coordinator.telemetry.scrape import Samples, scrape, value
+from tests.support.processes import free_port
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.raw import raw_steps
+from tests.support.scenarios.sagas import steps
+from tests.support.waiting import pause
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+pytestmark = [pytest.mark.telemetry, pytest.mark.version_matrix]
+
+BOUND = timedelta(seconds=60)
+RAN = {"definition": "scenario-a", "outcome": "committed"}
+START = "amends.v1.SagaService/StartSaga"
+
+
+def settings(port: int) -> dict[str, object]:
+    return {"prometheus_port": port, "metrics_interval_s": 0.1, "participant_lease_s": 3_600}
+
+
+async def scrape_until(port: int, condition: Callable[[Samples], bool]) -> Samples:
+    while not condition(page := await scrape(port)):
+        await pause()
+    return page
+
+
+@pytest.mark.slow
+async def test_metrics_match_the_ledger(tmp_path: Path) -> None:
+    for _ in range(2):  # each coordinator in a process has its own counts
+        port = free_port()
+        folder = tmp_path / str(port)
+        folder.mkdir()
+        async with in_process_coordinator(folder, **settings(port)) as coordinator, raw_steps() as participant:
+            await coordinator.announce("steps", participant.address)
+            for number in range(3):
+                await coordinator.client.run(
+                    steps("a"), ScenarioInput(amount=1), saga_id=f"order-{number}", timeout=BOUND
+                )
+            page = await scrape_until(port, lambda page: value(page, "amends_saga_ended_total", **RAN) == 3)
+            assert value(page, "amends_saga_duration_seconds_count", **RAN) == 3
+            await scrape_until(port, lambda page: 0 < value(page, "amends_sweeper_last_pass_age_seconds") < 60)
+            await scrape_until(port, lambda page: ("amends_dead_letter_open", frozenset()) in page)
+
+
+async def test_api_errors_are_counted_for_known_methods(tmp_path: Path) -> None:
+    port = free_port()
+    async with in_process_coordinator(tmp_path, **settings(port)) as coordinator:
+        unregistered = saga_service_pb2.StartSagaRequest(definition_name="nobody-knows")
+        unregistered.input.Pack(ScenarioInput(amount=1))
+        for request in (unregistered, unregistered, saga_service_pb2.StartSagaRequest()):
+            with pytest.raises(grpc.aio.AioRpcError):
+                await coordinator.sagas.StartSaga(request)
+        unknown: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = coordinator.channel.unary_unary("/amends.v1.S/Odd")
+        with pytest.raises(grpc.aio.AioRpcError):
+            await unknown(b"")
+        page = await scrape(port)
+        counted = {
+            tuple(sorted(labels)): count for (name, labels), count in page.items() if name == "amends_api_errors_total"
+        }
+        assert counted == {
+            (("method", START), ("reason", "definition_not_found")): 2,
+            (("method", START), ("reason", "invalid_request")): 1,
+        }
+
+
+async def test_alerted_counters_start_at_zero(tmp_path: Path) -> None:
+    """An alert on increase would otherwise miss the first event."""
+    port = free_port()
+    async with in_process_coordinator(tmp_path, **settings(port)):
+        page = await scrape(port)
+        for name in ("node_fenced", "ledger_unavailable", "driver_failed", "call_late_answer"):
+            assert page[f"amends_{name}_total", frozenset()] == 0
+
+
+async def test_port_in_use_is_reported(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        given = Settings.load(ledger_url=f"sqlite:///{tmp_path / 'ledger.db'}", port=0, **settings(port))
+        with pytest.raises(SettingsError, match=f"127.0.0.1:{port} .*already in use.*choose another AMENDS_PROMETHEUS"):
+            await serve(given)
+
+
+async def test_shutdown_releases_the_port(tmp_path: Path) -> None:
+    port = free_port()
+    async with in_process_coordinator(tmp_path, **settings(port)):
+        await scrape(port)
+    with socket.socket() as probe:
+        assert probe.connect_ex(("127.0.0.1", port)) != 0
+    socket.create_server(("127.0.0.1", port)).close()

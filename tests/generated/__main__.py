@@ -1,8 +1,0 @@
-"""The entry point of `make generated`. Worker processes cannot import this module, so it holds no code."""
-
-import sys
-
-from tests.generated.program import main
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,1 +1,0 @@
-"""Tests of parts together: real processes, files and ports."""

@@ -1,1 +1,0 @@
-"""The public API over real gRPC, on the ledger in memory."""

@@ -1,1 +1,0 @@
-"""The command line as people use it: real protoc, real gRPC."""

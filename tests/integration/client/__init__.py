@@ -1,1 +1,0 @@
-"""The SDK client over real gRPC."""

@@ -1,1 +1,0 @@
-"""The engine in the test process, with real gRPC and a real ledger."""

@@ -1,1 +1,0 @@
-"""Fault matrix tests on the shop and bank sagas."""

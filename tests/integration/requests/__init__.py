@@ -1,1 +1,0 @@
-"""Nested requests, rejections in responses, metadata and transactional starts."""

@@ -1,1 +1,0 @@
-"""TLS, authentication, authorization, redaction and limits over real gRPC."""

@@ -1,1 +1,0 @@
-"""Traces, metrics and alerts, checked against real backends."""

@@ -1,0 +1,1 @@
+"""The barrier: its rules, its SQL, and sagas that depend on it."""

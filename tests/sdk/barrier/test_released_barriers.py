@@ -1,0 +1,300 @@
+"""Sagas end truthfully with the current and the released barriers, in Python and Go (S4).
+
+A proxy registers as the participant and loses calls. The points service never declines, so here a spend that leaves no
+points counts as declined, and the tests check that it is not given back.
+"""
+
+import asyncio
+import uuid
+from contextlib import closing
+
+import grpc
+import pytest
+import pytest_asyncio
+
+from amends import Committed, Compensated, CompensationFailed, Retry, Saga, SagaClient, is_set, method, not_
+from amends.v1 import annotations_pb2
+from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, RegisterParticipantRequest
+from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from points.v1.points_pb2 import SpendRequest, SpendResponse
+from points.v1.points_pb2_grpc import PointsServiceServicer
+from tests.support.barrier.go_points import SOURCES, built, points_process
+from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
+from tests.support.release import FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, extract_release, python_path
+from tests.support.scenarios.processes import Process, coordinator
+
+pytestmark = [
+    pytest.mark.compatibility,
+    pytest.mark.slow,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(600),
+]
+
+SERVICE = "points.v1.PointsService"
+CURRENT = "current"
+Spend = method(PointsServiceServicer.Spend, SpendRequest, SpendResponse)
+
+
+def definition(*, barrier=True, lookup=False, attempts=1, **options):
+    """Return a saga of one spend. Without `barrier`, its protos are those from before the service had one."""
+    saga = Saga(f"spend_{uuid.uuid4().hex}", input=SpendRequest)
+    saga.step(
+        "spend",
+        Spend(customer_id=saga.input.customer_id, point_count=saga.input.point_count),
+        rejected_if=lambda response: not_(is_set(response.left_count)),
+        retry=Retry(maximum_attempts=attempts),
+        **options,
+    )
+    found = saga.definition()
+    found.steps[0].compensation.method = f"{SERVICE}/GiveBack"
+    for each in next(file for file in found.descriptors.file if file.package == "points.v1").service[0].method:
+        annotation = each.options.Extensions[annotations_pb2.step]
+        annotation.lookup = annotation.lookup if lookup else ""
+        annotation.timeout.seconds = 60
+        annotation.guarantee = annotation.guarantee if barrier else annotations_pb2.GUARANTEE_KEY
+    return found
+
+
+class Proxy(grpc.GenericRpcHandler):
+    """Forwards calls. `first` is what happens to a saga's first call: see `_call`."""
+
+    channel = None
+    first = ""
+    after_first = None
+    """Awaited before the reply to a saga's first call."""
+    forgiving = False
+    """Turns the rejection of a handler that lacks the stored response into OK, as if it had just returned."""
+
+    def service(self, details):
+        async def call(request, context):
+            return await self._call(details.method, request, context)
+
+        return grpc.unary_unary_rpc_method_handler(call)
+
+    async def _call(self, path, request, context):
+        fault, self.first = self.first, ""
+        hook, self.after_first = self.after_first, None
+        if hook is not None:
+            await hook()
+        if fault == "run without the barrier and lose the reply":
+            self.first = "run without the barrier"
+            await context.abort(grpc.StatusCode.UNAVAILABLE, fault)
+        if fault == "run without the barrier":
+            context.set_trailing_metadata([("amends-abort-bin", b"roll back")])
+            return SpendResponse(spend_id="earlier", left_count=1).SerializeToString()
+        if fault != "lose the request":
+            metadata = [
+                pair for pair in context.invocation_metadata() if pair[0].startswith(("amends-", "idempotency"))
+            ]
+            try:
+                call = self.channel.unary_unary(path)(request, metadata=metadata, timeout=60)
+                response = await call
+            except grpc.aio.AioRpcError as error:
+                if self.forgiving and "not made here" in error.details():
+                    return b""
+                await context.abort(error.code(), error.details(), tuple(error.trailing_metadata()))
+            if fault in ("", "roll back"):
+                abort = [("amends-abort-bin", b"roll back")] if fault else []
+                context.set_trailing_metadata([*await call.trailing_metadata(), *abort])
+                return response
+        return await context.abort(grpc.StatusCode.UNAVAILABLE, fault)
+
+
+class Scene:
+    unproven = None
+    """The flag of the last saga."""
+
+    def __init__(self, address, proxy, port, database):
+        self.address, self.proxy, self.port, self.database = address, proxy, port, PointsDatabase(database)
+
+    async def play(self, saga, count, first, *, barrier=True, restarts=False, rolls=False, forgiving=False):
+        """Return the saga's end and the points that are left.
+
+        `barrier` is what the participant declares. With `restarts`, a new instance registers after the first call.
+        With `rolls`, both instances share the address at the first call, and the old one then leaves.
+        """
+        self.proxy.forgiving = forgiving
+        customer, self.proxy.first = self.database.open_account(saga.name), first
+        registration = RegisterParticipantRequest(
+            name="points",
+            instance={"instance_id": "proxy", "address": f"127.0.0.1:{self.port}"},
+            services=[SERVICE],
+            descriptors=definition(barrier=barrier).descriptors,
+        )
+        async with grpc.aio.insecure_channel(self.address) as channel, SagaClient(self.address) as client:
+            registry = RegistryServiceStub(channel)
+            await registry.DeregisterParticipant(DeregisterParticipantRequest(name="points", instance_id="restarted"))
+            await registry.RegisterParticipant(registration)
+            registration.instance.instance_id = "restarted"
+            self.proxy.after_first = (lambda: registry.RegisterParticipant(registration)) if restarts else None
+            if rolls:
+                await registry.RegisterParticipant(registration)
+                leaving = DeregisterParticipantRequest(name="points", instance_id="proxy")
+                self.proxy.after_first = lambda: registry.DeregisterParticipant(leaving)
+            await SagaServiceStub(channel).RegisterSagaDefinition(RegisterSagaDefinitionRequest(definition=saga))
+            async with asyncio.timeout(120):
+                end = await client.run(saga.name, SpendRequest(customer_id=customer, point_count=count))
+            self.unproven = (await client.get(end.saga_id)).unproven
+        return end, self.database.points(customer)
+
+
+@pytest.fixture(scope="module")
+def database(postgres):
+    name = postgres.create_database()
+    with closing(PointsDatabase(postgres.url(name)).connect()) as connection, connection:
+        for path in ("amends/sql/tables.sql", "points/tables.sql"):
+            connection.execute((SOURCES / path).read_bytes())
+    yield postgres.url(name)
+    postgres.drop_database(name)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def scene(tmp_path_factory, database):
+    proxy, place = Proxy(), coordinator(tmp_path_factory.mktemp("coordinator"), AMENDS_PARTICIPANT_LEASE_S="300")
+    server = grpc.aio.server(handlers=[proxy])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await asyncio.gather(server.start(), place.start())
+    yield Scene(place.address, proxy, port, database)
+    await asyncio.gather(server.stop(None), place.stop())
+    assert "Traceback" not in place.log_text(), place.log_text()
+
+
+@pytest_asyncio.fixture(
+    scope="module",
+    loop_scope="module",
+    params=[
+        (language, each)
+        for language in ("python", "go")
+        for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE)
+    ],
+    ids="-".join,
+)
+async def is_early_release(request, scene, database, tmp_path_factory):
+    """Put one version of the participant behind the proxy. Yield whether it predates conditional compensations."""
+    (language, version), folder = request.param, tmp_path_factory.mktemp("participant")
+    release = None if version == CURRENT else extract_release(folder, version)
+    if language == "go":
+        process = points_process(built(release), database=database, coordinator="127.0.0.1:1", log=folder / "log")
+    else:
+        environment = {} if release is None else {"PYTHONPATH": python_path(release)}
+        process = Process(["tests.sdk.barrier.points_service", database], environment, folder / "log")
+    await process.start()
+    try:
+        async with grpc.aio.insecure_channel(process.address) as scene.proxy.channel:
+            yield version in (FIRST_RELEASE, SECOND_RELEASE)
+    finally:
+        await process.kill()
+
+
+@pytest.mark.parametrize(
+    ("count", "first", "left"),
+    [
+        (INITIAL_POINTS, "lose the reply", 0),
+        (5, "lose the reply", INITIAL_POINTS),
+        (5, "lose the request", INITIAL_POINTS),
+    ],
+    ids=["declined", "accepted", "never arrived"],
+)
+async def test_replay_settles_an_unanswered_action(scene, is_early_release, count, first, left):
+    end, points = await scene.play(definition(), count, first)
+    assert (type(end), end.unproven, points) == (Compensated, False, left)
+
+
+@pytest.mark.parametrize(("count", "left"), [(INITIAL_POINTS, 0), (5, INITIAL_POINTS)], ids=["declined", "accepted"])
+async def test_conditional_compensation_is_tested_or_refused(scene, is_early_release, count, left):
+    end, points = await scene.play(definition(at_most_once=True), count, "lose the reply")
+    if is_early_release:
+        assert (type(end), points) == (CompensationFailed, INITIAL_POINTS - count)
+        assert "upgrade the participant" in end.dead_letters[0].last_error
+    else:
+        assert (type(end), points) == (Compensated, left)
+
+
+async def test_barrier_added_later_runs_the_compensation(scene, is_early_release):
+    """This compensation needs the stored response, so it rejects the call."""
+    saga = definition(barrier=False)
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    end, _ = await scene.play(saga, 5, "run without the barrier")
+    assert isinstance(end, CompensationFailed)
+    assert "not made here" in end.dead_letters[0].last_error
+
+
+def undeclared(**options):
+    saga = definition(barrier=False, **options)
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    return saga
+
+
+@pytest.mark.parametrize(
+    ("first", "deployment"),
+    [
+        ("run without the barrier", "restarts"),
+        ("run without the barrier", "rolls"),
+        ("run without the barrier and lose the reply", "restarts"),
+    ],
+    ids=["restart", "behind a load balancer", "before the lookup"],
+)
+async def test_undeclared_barrier_added_later_runs_the_compensation(scene, is_early_release, first, deployment):
+    """The handler runs, and rejects the call because no row holds the action's response."""
+    end, _ = await scene.play(undeclared(lookup=True), 5, first, barrier=False, **{deployment: True})
+    assert isinstance(end, CompensationFailed)
+    assert "not made here" in end.dead_letters[0].last_error
+
+
+async def test_annotated_action_keeps_its_row_in_a_weaker_step(scene, is_early_release):
+    saga = definition(lookup=True)
+    saga.steps[0].lookup.method = f"{SERVICE}/FindSpend"
+    saga.steps[0].lookup.guarantee = annotations_pb2.GUARANTEE_KEY
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    end, points = await scene.play(saga, 5, "roll back", restarts=True)
+    assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
+
+
+async def test_healthy_undeclared_barrier_supplies_the_stored_response(scene, is_early_release):
+    end, points = await scene.play(undeclared(), 5, "roll back", barrier=False)
+    assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
+
+
+async def test_undo_by_key_after_a_restart_is_proven(scene, is_early_release):
+    saga = undeclared()
+    saga.steps[0].compensation.by_key = True
+    end, _ = await scene.play(saga, 5, "roll back", barrier=False, restarts=True, forgiving=True)
+    assert (type(end), end.unproven) == (Compensated, False)
+
+
+async def test_undo_without_the_stored_response_is_unproven(scene, is_early_release):
+    end, points = await scene.play(undeclared(), 5, "roll back", barrier=False, restarts=True, forgiving=True)
+    assert (type(end), end.unproven, points) == (Compensated, is_early_release, INITIAL_POINTS - 5 * is_early_release)
+
+
+async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(scene, is_early_release):
+    saga = definition()
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    end, _ = await scene.play(saga, 5, "run without the barrier", barrier=False)
+    assert isinstance(end, CompensationFailed)
+    assert ("not made here" if is_early_release else "no record") in end.dead_letters[0].last_error
+
+
+async def test_declared_barrier_without_the_row_refuses(scene, is_early_release):
+    if is_early_release:
+        pytest.skip("a released barrier cannot be told that the action happened")
+    end, _ = await scene.play(definition(), 5, "run without the barrier")
+    assert "no record" in end.dead_letters[0].last_error
+
+
+@pytest.mark.parametrize(
+    ("saga", "barrier", "expected"),
+    [
+        ({"barrier": False, "attempts": 2}, True, Committed),
+        ({"barrier": False, "lookup": True}, True, Compensated),
+        ({"attempts": 2}, False, Committed),
+    ],
+    ids=["added before the retry", "added before the lookup", "removed"],
+)
+async def test_changed_barrier_proves_nothing_about_an_unknown_attempt(
+    scene, is_early_release, saga, barrier, expected
+):
+    end, _ = await scene.play(definition(**saga), 5, "lose the request", barrier=barrier)
+    assert (type(end), scene.unproven) == (expected, True)

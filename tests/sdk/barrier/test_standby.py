@@ -1,0 +1,165 @@
+"""S4: a barrier's reply and an outbox event wait for the synchronous standby, even if they come from a stored row.
+
+The standby goes down, and the test cancels each wait for it. PostgreSQL then reports success with only a warning.
+"""
+
+import asyncio
+from contextlib import asynccontextmanager, closing
+
+import grpc
+import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
+
+import amends.django
+from amends import Rejected, outbox
+from tests.support.barrier import effects, points_calls
+from tests.support.barrier.django_rig import DjangoEffects, django_rig_at
+from tests.support.barrier.go_points import built, points_process
+from tests.support.barrier.stage import Step, make_tables, rig_at, staged
+from tests.support.django_app import django_database
+from tests.support.postgres import NOT_TESTED, find_package, replicated_servers
+from tests.support.waiting import pause
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+CANCEL = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+REPLAY = (("amends-replay", "1"),)
+UNKNOWN = (grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN)
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with replicated_servers(find_package() or pytest.skip(NOT_TESTED)) as servers:
+        yield servers
+
+
+@pytest.fixture
+def database(servers, request):
+    """With `client_min_messages = error`, PostgreSQL would not send the warning."""
+    name = servers[0].create_database()
+    with closing(servers[0].connect("postgres")) as connection:
+        connection.execute(f"ALTER DATABASE {name} SET client_min_messages = {getattr(request, 'param', 'notice')}")
+    return servers[0].url(name)
+
+
+@asynccontextmanager
+async def cancelled_waits(servers):
+    """Stop the standby and cancel every wait for it. Yields the list of cancellations."""
+    (primary, standby), cancelled = servers, []
+
+    async def cancel():
+        with closing(primary.connect("postgres")) as connection:
+            while True:
+                cancelled.extend(connection.execute(CANCEL).fetchall())
+                await pause()
+
+    standby.kill()
+    task = asyncio.create_task(cancel())
+    try:
+        yield cancelled
+    finally:
+        task.cancel()
+        standby.start()
+
+
+def assert_unknown(reply):
+    assert (getattr(reply, "code", None) in UNKNOWN, getattr(reply, "sealed", False)) == (True, False), reply
+
+
+def reject(_session):
+    raise Rejected("no")
+
+
+@pytest.mark.parametrize(
+    ("database", "plain"), [("notice", False), ("error", True), ("error", "django")], indirect=["database"]
+)
+async def test_transaction_and_lookup(servers, database, plain):
+    url = effects.with_driver(database)
+    async with django_rig_at(url) if plain == "django" else rig_at(url, plain=plain) as rig, staged(rig) as stage:
+        make_tables(rig.outside)
+        done, absent, refused = Step(saga_id="done"), Step(saga_id="absent"), Step(saga_id="refused")
+        replay, retriable = Step(saga_id="done", headers=REPLAY), Step(saga_id="done", kind="retriable")
+        async with cancelled_waits(servers):
+            for call, step in [(stage.do, done), (stage.do, done), (stage.do, replay), (stage.find, retriable)]:
+                assert_unknown(await call(step))
+            for call in (stage.find, stage.undo, stage.undo):
+                assert_unknown(await call(done))
+            for call in (stage.find, stage.find, stage.do):
+                assert_unknown(await call(absent))
+            stage.handlers.do = reject
+            for call in (stage.do, stage.do, stage.find):
+                assert_unknown(await call(refused))
+        assert (await stage.do(done)).effect_id == "1"
+        assert (await stage.do(refused)).sealed
+
+
+@pytest.mark.parametrize("kind", [effects.Rig, DjangoEffects])
+async def test_effect(servers, database, kind):
+    rig = kind(url=database, threaded=False)
+    async with rig_at(effects.with_driver(database), plain=True) as other:
+        make_tables(other.outside)
+    async with rig.serving() as caller:
+        for calls in [(caller.act, caller.act), (caller.act, caller.look_up, caller.undo), (caller.undo,)]:
+            async with cancelled_waits(servers):
+                for call in calls:
+                    assert_unknown(await call())
+            assert (await calls[-1]()).code is grpc.StatusCode.OK
+
+
+@pytest.mark.parametrize("django", [False, True])
+async def test_outbox(servers, database, django):
+    """The relay already holds its lease when the event becomes visible."""
+    engine, publisher = create_engine(effects.with_driver(database)), outbox.MemoryPublisher()
+    outbox.TABLES.create_all(engine)
+    sessions, busy, free = sessionmaker(engine), asyncio.Event(), asyncio.Event()
+
+    class Publisher:
+        async def publish(self, event):
+            if event.key == "slow":
+                busy.set()
+                await free.wait()
+            await publisher.publish(event)
+
+    def write(key):
+        with sessions.begin() as session:
+            outbox.publish("topic", key, b"", content_type="text/plain", session=session)
+
+    write("slow")
+    async with (
+        django_database(database) as alias,
+        amends.django.Relay(Publisher(), using=alias) if django else outbox.Relay(sessions, Publisher()),
+    ):
+        await busy.wait()
+        async with cancelled_waits(servers) as cancelled:
+            await asyncio.to_thread(write, "unconfirmed")
+            while len(cancelled) < 4 and not publisher.events:
+                await pause()
+            assert publisher.events == []
+        free.set()
+        assert {event.key for event in await publisher.received(2)} == {"slow", "unconfirmed"}
+    engine.dispose()
+
+
+@pytest.mark.parametrize("database", ["notice", "error"], indirect=True)
+async def test_go(servers, database, tmp_path):
+    program = points_process(built(), database=database, coordinator=effects.NO_COORDINATOR, log=tmp_path / "log")
+    await program.start()
+    try:
+        points_calls.PointsDatabase(database).open_account("ann")
+        async with grpc.aio.insecure_channel(program.address) as channel:
+
+            def step(saga_id, **others):
+                return points_calls.Step(channel, points_calls.Metadata(saga_id=saga_id, **others))
+
+            done, absent, refused = step("done"), step("absent"), step("refused")
+            replay, retriable = step("done", terms=REPLAY), step("done", kind="retriable")
+            async with cancelled_waits(servers):
+                for call in (done.spend, done.spend, replay.spend, done.find, retriable.find, *[done.give_back] * 2):
+                    assert_unknown(await call())
+                for call in (absent.find, absent.find, absent.spend, *[lambda: refused.spend(1000)] * 2, refused.find):
+                    assert_unknown(await call())
+            assert not isinstance(await done.spend(), points_calls.Refused)
+            assert (await refused.spend(1000)).sealed
+    finally:
+        await program.kill()

@@ -1,0 +1,1 @@
+"""The client, with declared and client-driven sagas."""

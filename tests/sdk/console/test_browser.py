@@ -1,0 +1,112 @@
+"""Operators' tasks in Chromium."""
+
+import pytest
+from playwright.async_api import expect
+
+from tests.sdk.console.site import MARKUP, Note, waiting
+
+pytestmark = [pytest.mark.console, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
+
+
+async def sign_in(page, site, role, path="/"):
+    await page.goto(path)
+    await page.get_by_label("Token").fill(site.tokens[role])
+    await page.get_by_role("button", name="Sign in").click()
+    await page.wait_for_url(path)
+
+
+async def follow(page, name):
+    await page.get_by_role("link", name=name, exact=True).click()
+
+
+async def confirm(page, button):
+    await page.get_by_label("Reason").fill(MARKUP)
+    await page.get_by_role("button", name=button).click()
+
+
+async def shows_markup_as_text(page):
+    await expect(page.locator("main")).to_contain_text(MARKUP)
+    assert await page.locator(".planted").count() == 0
+
+
+async def test_operator_finds_a_failed_saga_and_retries_it(page, site):
+    await sign_in(page, site, "operator", "/sagas")
+    await follow(page, "Compensation failed")
+    await expect(page.get_by_text("No sagas match")).to_be_visible()
+    await site.fail("s1")
+    await follow(page, "s1")  # the live list adds it
+    await expect(page.locator(".graph [data-state=COMPENSATION_FAILED]")).to_contain_text("keep")
+    await shows_markup_as_text(page)
+    await follow(page, "Retry")
+    await shows_markup_as_text(page)
+    await confirm(page, "Retry call")
+    await expect(page.locator("h1 .badge")).to_have_text("Compensated")
+    await expect(page.get_by_role("row", name="RetryDeadLetter")).to_contain_text("operator")
+    await shows_markup_as_text(page)
+    assert site.vault.undone == ["s1"]
+
+
+async def test_viewer_navigates_by_keyboard_and_sees_no_commands(page, site):
+    await site.fail("s1")
+    await sign_in(page, site, "viewer")
+    for keys, path in (("gl", "/dead-letters"), ("/s1\n", "/sagas/s1"), ("gs", "/sagas"), ("j\n", "/sagas/s1")):
+        await page.keyboard.type(keys)
+        await page.wait_for_url(path)
+        assert await page.locator("main a.button, .planted").count() == 0
+    await page.get_by_role("button", name="Theme").click()
+    await page.reload()
+    await expect(page.locator("html")).to_have_css("color-scheme", "dark")
+
+    await page.locator("#summary-1").click()
+    await page.context.set_offline(True)
+    await expect(page.locator("#stale")).to_be_visible()
+    await page.context.set_offline(False)
+    await expect(page.locator("#stale")).to_be_hidden()
+    await expect(page.locator("details[open] #summary-1")).to_be_focused()  # the update kept the view
+    await page.context.clear_cookies()
+    await expect(page.get_by_label("Token")).to_be_visible()
+
+
+async def test_hold_release_and_signal(page, site):
+    await sign_in(page, site, "operator", "/participants")
+    await follow(page, "Hold")
+    await confirm(page, "Place hold")
+    await shows_markup_as_text(page)
+    await site.sagas.start(waiting, Note(["a", "b"]), saga_id="w1")
+    await page.goto("/sagas/w1")
+    await follow(page, "hold on participant vault")
+    await follow(page, "Release")
+    await confirm(page, "Release hold")
+    await expect(page.get_by_text("No holds")).to_be_visible()
+    await page.goto("/sagas/w1")
+    await expect(page.get_by_text("Waiting for the signal approval")).to_be_visible()
+    await expect(page.locator(".graph [data-state=SUCCEEDED]")).to_contain_text("For each × 2")
+    await follow(page, "Signal approval")
+    await page.get_by_label("Payload").fill('{"lines": 1}')
+    await confirm(page, "Send signal")
+    await expect(page.get_by_role("alert")).to_contain_text("expected an array")
+    await expect(page.get_by_label("Payload")).to_have_value('{"lines": 1}')
+    await page.get_by_label("Payload").fill('{"lines": ["yes"]}')
+    await confirm(page, "Send signal")
+    await expect(page.locator("h1 .badge")).to_have_text("Committed")
+
+
+async def test_bulk_retry_can_be_stopped_and_repeated(page, site):
+    await site.fail("s1", "s2", "s3")
+    await sign_in(page, site, "operator", "/dead-letters")
+    await follow(page, "Retry group")
+    await expect(page.locator("h1")).to_have_text("Retry 3 dead letters?")
+    await page.get_by_label("Rate").fill("0.01")
+    assert not site.vault.undone
+    await confirm(page, "Start bulk retry")
+    await expect(page.get_by_text("1 of 3")).to_be_visible()
+    await page.get_by_role("button", name="Stop").click()
+    await expect(page.locator("h1 .badge")).to_have_text("Stopped")
+    await follow(page, "Remaining dead letters")
+    await follow(page, "Retry all")
+    await confirm(page, "Start bulk retry")
+    await expect(page.get_by_text("2 of 2")).to_be_visible()
+    await shows_markup_as_text(page)
+    await page.goto("/sagas?state=compensated")
+    await expect(page.locator("tbody tr")).to_have_count(3)
+    assert sorted(site.vault.undone) == ["s1", "s2", "s3"]

@@ -1,0 +1,1 @@
+"""The saga builder, requests and payloads."""

@@ -1,0 +1,1 @@
+"""The barrier and the outbox on Django's ORM."""

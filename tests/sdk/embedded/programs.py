@@ -1,0 +1,86 @@
+"""Programs that `test_processes` runs, as `python -m tests.sdk.embedded.programs NAME URL`."""
+
+import asyncio
+import gc
+import logging
+import os
+import signal
+import sys
+import threading
+
+import structlog
+from opentelemetry import metrics, propagate, trace
+
+import amends
+from tests.sdk.embedded.shop import QUICK, SERVICES, Order, buy, tcp_listeners
+
+
+def global_state():
+    loggers = [logging.getLogger(name) for name in ("", "amends", "asyncio", "opentelemetry", "grpc")]
+    return (
+        [(each.level, each.propagate, each.disabled, [*each.handlers], [*each.filters]) for each in loggers],
+        (structlog.is_configured(), sys.excepthook, threading.excepthook, dict(os.environ)),
+        [signal.getsignal(number) for number in signal.valid_signals()],
+        (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), sys.getswitchinterval()),
+        asyncio.get_event_loop_policy() if sys.version_info < (3, 14) else None,  # deprecated since 3.14
+        (trace.get_tracer_provider(), metrics.get_meter_provider(), propagate.get_global_textmap()),
+    )
+
+
+def leave_no_trace(url):
+    def check(before):
+        assert global_state() == before
+        assert tcp_listeners() == set()
+        assert not [each for each in threading.enumerate() if "otel" in each.name.lower()]
+
+    async def main():
+        before = global_state()
+        async with amends.embedded(url, services=SERVICES) as client:
+            await client.run(buy, Order("declined"))
+            check(before)
+
+    assert "amends_coordinator" not in sys.modules
+    asyncio.run(main())
+    before = global_state()
+    with amends.embedded_sync(url, services=SERVICES) as client:
+        client.run(buy, Order())
+        check(before)
+
+
+def fork_and_hang(url):
+    """Fork a child that outlives this process, then hang in a step."""
+    client = amends.embedded_sync(url, services=SERVICES, settings=QUICK)
+    if os.fork() == 0:
+        for use in (lambda: client.get("x"), lambda: amends.embedded_sync(url)):
+            try:
+                use()
+            except amends.AmendsError as error:
+                os.write(1, f"{error}\n".encode())
+        client.close()
+        os.read(0, 1)
+        os._exit(0)
+    client.run(buy, Order(gate="gate"), saga_id="killed")
+
+
+def interrupt(url):
+    """Get Ctrl-C during a sync step, and end without closing the client."""
+    service = amends.Service("embedded.Interrupted")
+
+    @service.step
+    def linger(order: Order) -> None:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        threading.Event().wait(0.3)  # Python's exit waits for this thread, while the coordinator goes on
+
+    @service.step
+    def again(order: Order) -> None:
+        """Starts after Python has closed its thread pools."""
+
+    saga = amends.Saga("interrupted", input=Order)
+    saga.pivot("linger", linger(saga.input))
+    saga.retriable("again", again(saga.input))
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    amends.embedded_sync(url, services=[service]).run(saga, Order(), saga_id="interrupted")
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](sys.argv[2])

@@ -1,0 +1,233 @@
+"""A saga's outcome agrees with what the API holds, whatever a proxy answers (S3, S4). Time is virtual."""
+
+import asyncio
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+
+import grpc
+import httpx
+import pytest
+
+from amends import Compensated, Rejected, Saga, Service, StepRejected, TryLater, WiringFault
+from amends.http import HttpOutcomeUnknownError, send
+from amends.testing import Rehearsal, run
+from amends.v1.saga_pb2 import DeadLetter
+from tests.sdk.http.api import after_work, forward, reply, reset
+from tests.sdk.http.test_requests import SOLD_OUT, TLS
+
+pytestmark = [pytest.mark.version_matrix, pytest.mark.virtual_time]
+
+ALWAYS = 200
+
+
+@dataclass
+class Stay:
+    id: str = ""
+
+
+def is_gone(response):
+    return response.json()["error"] == "no_such_booking"
+
+
+def rehearse(action, compensation, *, then_fail=False):
+    """Run a saga of one step. Return the outcome's name or reason, and the saga."""
+    service = Service("travel.Stays")
+
+    @service.step
+    async def book(request: Stay) -> Stay:
+        return await action() or Stay()
+
+    @book.compensate
+    async def cancel(request: Stay, stay: Stay | None) -> None:
+        await compensation(stay)
+
+    @service.step
+    async def pay(request: Stay) -> None:
+        if then_fail:
+            raise Rejected("no", reason="DECLINED")
+
+    saga = Saga("stay", input=Stay)
+    saga.step("book", book(saga.input))
+    saga.pivot("pay", pay(saga.input))
+
+    async def main():
+        async with Rehearsal({"stays": [service]}) as rehearsal:
+            end = await rehearsal.run(saga, Stay(), saga_id="s")
+            return end.reason if isinstance(end, Compensated) else type(end).__name__, await rehearsal.client.get("s")
+
+    return run(main)
+
+
+def book_at(api, **options):
+    """The steps use a sync client in a thread, so that virtual time waits for the real server."""
+
+    async def request(method, path, **more):
+        return await asyncio.to_thread(send, client, method, path, **more)
+
+    async def book():
+        response = await request("POST", "/bookings", rejected=SOLD_OUT, use_action_key=True, **options)
+        return Stay(response.json()["id"])
+
+    async def cancel(stay):
+        with suppress(Rejected):
+            await request("DELETE", f"/bookings/{(stay or await book()).id}", gone=is_gone)
+
+    client = httpx.Client(base_url=api.url, verify=TLS, trust_env=False)
+    return book, cancel
+
+
+@pytest.mark.parametrize(
+    ("script", "then_fail", "outcome", "live"),
+    [
+        ([reply(429), reply(422)], False, "SOLD_OUT", 0),
+        ([after_work(reset), after_work(reply(502)), after_work(reply(404))], False, "Committed", 1),
+        ([reply(302, Location="/login"), reply(202)], False, "Committed", 1),
+        ([reply(401)] * ALWAYS, False, "UNAUTHENTICATED", 0),
+        ([after_work(reply(504)), *[reply(422)] * 10], False, "OUTCOME_UNKNOWN", 0),
+        ([forward, reply(404), reply(202), reply(429)], True, "DECLINED", 0),
+        ([forward, after_work(reset)], True, "DECLINED", 0),
+    ],
+)
+def test_outcome_agrees_with_the_api(api, script, then_fail, outcome, live):
+    api.script += script
+    assert (rehearse(*book_at(api), then_fail=then_fail)[0], len(api.bookings)) == (outcome, live)
+
+
+@pytest.mark.parametrize(("status", "reason"), [(404, "BUDGET_SPENT"), (429, "BUDGET_SPENT"), (403, "NO_HANDLER")])
+@pytest.mark.slow
+def test_cancellation_that_never_arrives_needs_an_operator(api, status, reason):
+    api.script += [forward, *[reply(status)] * ALWAYS]
+    outcome, saga = rehearse(*book_at(api), then_fail=True)
+    [letter] = saga.dead_letters
+    assert (outcome, len(api.bookings)) == ("CompensationFailed", 1)
+    assert DeadLetter.Reason.Name(letter.reason) == f"REASON_{reason}"
+    assert f"DELETE {api.url} returned {status}" in letter.last_error
+
+
+def test_sealed_rejection_settles_an_unknown_attempt(api):
+    api.script += [reset, reply(422)]
+    assert (rehearse(*book_at(api, sealed={422}))[0], len(api.seen)) == ("SOLD_OUT", 2)
+
+
+def mocked(statuses, seen):
+    """Return a client whose requests get the status of their path. "/slow" takes an hour."""
+
+    async def answer(request):
+        seen.append(request.url.path)
+        await asyncio.sleep(3_600 if request.url.path == "/slow" else 0.01)
+        return httpx.Response(statuses.get(request.url.path, 200))
+
+    return httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://127.0.0.1")
+
+
+async def nothing(*_):
+    pass
+
+
+def test_deadline_runs_on_virtual_time():
+    client = mocked({}, [])
+    outcome, saga = rehearse(lambda: send(client, "POST", "/slow"), nothing)
+    assert outcome == "OUTCOME_UNKNOWN"
+    assert "before the deadline" in saga.failure.message
+
+
+@pytest.mark.parametrize("refusal", [Rejected("no"), TryLater("no"), WiringFault("no")], ids=repr)
+def test_handlers_own_refusal_after_a_write_is_compensated(refusal):
+    client = mocked({}, seen := [])
+
+    async def book():
+        await send(client, "POST", "/do")
+        raise refusal
+
+    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == ("OUTCOME_UNKNOWN", "/undo")
+
+
+def test_handlers_own_sealed_rejection_counts_after_a_write():
+    async def book():
+        await send(mocked({}, []), "POST", "/declines-with-200")
+        raise Rejected("no", reason="DECLINED", sealed=True)
+
+    assert rehearse(book, nothing)[0] == "DECLINED"
+
+
+@pytest.mark.parametrize("order", ["together", "refusal first"])
+def test_refusal_beside_another_write_is_compensated(order):
+    client = mocked({"/full": 422}, seen := [])
+
+    async def book():
+        refused = send(client, "POST", "/full", rejected=SOLD_OUT, sealed={422})
+        if order == "together":
+            await asyncio.gather(refused, send(client, "POST", "/do", name="other"))
+        else:
+            try:
+                await refused
+            finally:
+                await send(client, "POST", "/do", name="other")
+
+    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == ("OUTCOME_UNKNOWN", "/undo")
+
+
+@pytest.mark.slow
+def test_compensation_that_forgets_await_has_not_undone():
+    client = mocked({}, [])
+
+    async def cancel(_):
+        send(client, "POST", "/undo").close()
+
+    outcome, saga = rehearse(nothing, cancel, then_fail=True)
+    assert outcome == "CompensationFailed"
+    assert "without awaiting POST" in saga.dead_letters[0].last_error
+
+
+@pytest.mark.slow
+def test_key_lifetime_runs_on_the_ledgers_clock():
+    """The action's key expires during its retries. The compensation's own key is younger."""
+    client, lifetime = mocked({"/do": 500, "/undo": 500}, seen := []), timedelta(seconds=20)
+    times_s = {"/do": [], "/undo": []}
+
+    async def post(path):
+        with suppress(HttpOutcomeUnknownError):
+            count = len(seen)
+            await send(client, "POST", path, key_lifetime=lifetime)
+        times_s[path] += [asyncio.get_running_loop().time()] * (len(seen) - count)
+        raise RuntimeError
+
+    assert rehearse(lambda: post("/do"), lambda _: post("/undo"))[0] == "CompensationFailed"
+    assert [5 < each[-1] - each[0] < 20 for each in times_s.values()] == [True, True]
+
+
+def test_wiring_fault_takes_only_wiring_codes():
+    with pytest.raises(ValueError, match="PERMISSION_DENIED"):
+        WiringFault("no", code=grpc.StatusCode.NOT_FOUND)
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "is_undone"),
+    [(200, None, False), (422, StepRejected, False), (429, StepRejected, False), (500, HttpOutcomeUnknownError, True)],
+)
+def test_effect(status, error, is_undone):
+    service, undone, keys = Service("travel.Effects"), [], []
+
+    @service.step
+    async def cancel(request: Stay) -> None:
+        undone.append(request)
+
+    def answer(request):
+        keys.append(request.headers["Idempotency-Key"])
+        return httpx.Response(status)
+
+    async def main():
+        client = httpx.AsyncClient(transport=httpx.MockTransport(answer))
+        async with Rehearsal({"stays": [service]}) as rehearsal:
+            with pytest.raises(error) if error else nullcontext():
+                async with rehearsal.client.open(saga_id="s") as saga:
+                    async with saga.effect("book", compensation=cancel(Stay()), by_key=True) as effect:
+                        await send(client, "POST", "http://127.0.0.1", rejected=SOLD_OUT, effect=effect)
+                        effect.done(Stay("b0"))
+                    await saga.commit()
+            ended = await rehearsal.settled("s")
+            assert ended.state == (ended.STATE_COMPENSATED if error else ended.STATE_COMMITTED)
+            assert (keys, bool(undone)) == ([effect.key_uuid], is_undone)
+
+    run(main)

@@ -1,0 +1,1 @@
+"""The participant server and its parts."""

@@ -1,0 +1,83 @@
+"""Output and exit codes of `python -m amends.testing`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from amends.testing import FaultMatrix
+from amends.testing.runner import load, main
+from shop.saga import order
+from tests.support.faults.shop_world import TEAPOT, ShopWorld
+
+if TYPE_CHECKING:
+    from typing import Self
+
+SHOP, PLANTED = "tests.support.faults.shop_world:ORDER", "tests.sdk.testing.matrix.test_reports:WITHOUT_BARRIER"
+
+
+class NoWorld(ShopWorld):
+    """Fails during setup."""
+
+    async def __aenter__(self) -> Self:
+        raise OSError("no place for a shop")
+
+
+NOWHERE = FaultMatrix(order, input=TEAPOT, world=NoWorld)
+
+
+def test_a_consistent_case(capsys: pytest.CaptureFixture[str]) -> None:
+    """The last line counts sagas, cases, and those that are consistent."""
+    assert main([SHOP, "--case", "order/no-fault"]) == 0
+    assert capsys.readouterr().out.splitlines()[-1] == "fault_matrix: sagas=1 cases=1 consistent=1"
+
+
+def test_an_inconsistent_case(capsys: pytest.CaptureFixture[str]) -> None:
+    """The report includes the replay command and seed."""
+    case = "order/reserve/action/reply-lost"
+    assert main([PLANTED, "--case", case, "--seed", "7"]) == 1
+    said = capsys.readouterr().out
+    assert "2 active reservation rows" in said
+    assert f"replay  python -m amends.testing {PLANTED} --case {case} --seed 7" in said
+    assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=1 consistent=0"
+
+
+def test_untriggered_case_is_listed_as_skipped(capsys: pytest.CaptureFixture[str]) -> None:
+    """A participant without a guard never reaches the commit hook."""
+    assert main([PLANTED, "--case", "order/reserve/action/participant-dies-before-commit"]) == 0
+    said = capsys.readouterr().out
+    assert "1 skipped because the fault was never triggered: order/reserve/action/" in said
+    assert "every case was skipped, so this run proves nothing" in said
+    assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=0 consistent=0"
+
+
+def test_matrix_that_skips_every_case_fails(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
+    case = FaultMatrix.case(load(PLANTED), "order/reserve/action/participant-dies-before-commit")
+    monkeypatch.setattr(FaultMatrix, "cases", lambda *_, **__: (case,))
+    assert main([PLANTED]) == 1
+    assert "every case was skipped, so this run proves nothing" in capsys.readouterr().out
+
+
+def test_world_setup_error_fails_the_case(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["tests.sdk.testing.matrix.test_runner:NOWHERE", "--case", "order/no-fault"]) == 1
+    said = capsys.readouterr().out
+    assert "order/no-fault could not be run" in said
+    assert "no place for a shop" in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (
+            [SHOP, "--case", "order/reserve/action/flood"],
+            "has no case 'order/reserve/action/flood'; it has: order/reserve",
+        ),
+        (["tests.support.faults.shop_world:TEAPOT"], "is not a FaultMatrix: expected MODULE:NAME"),
+        (["tests.nowhere:ORDER"], "No module named 'tests.nowhere'"),
+    ],
+)
+def test_usage_errors_exit_with_2(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(arguments) == 2
+    assert said in capsys.readouterr().err

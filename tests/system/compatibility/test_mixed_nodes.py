@@ -1,0 +1,134 @@
+"""During a rolling upgrade, a released node leaves alone the sagas whose rules it does not know (S4)."""
+
+import asyncio
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+
+from amends import (
+    Compensated,
+    CoordinatorError,
+    Guarantee,
+    ParticipantServer,
+    Rejected,
+    Retry,
+    Saga,
+    SagaClient,
+    Service,
+    current_step,
+)
+from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends_coordinator.ledger.factory import upgrade
+from tests.support.ledger.servers import ask
+from tests.support.release import python_path
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.processes import coordinator
+
+pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
+
+BOUND = timedelta(seconds=60)
+OWNED = "SELECT id FROM saga WHERE owner IN (SELECT node_id FROM node WHERE format = 1)"
+
+
+@dataclass
+class Payment:
+    declined: bool = False
+
+
+def waiting(name, seconds):
+    saga = Saga(name, input=Payment, timeout=timedelta(seconds=seconds))
+    saga.wait_for("approval", Payment)
+    return saga
+
+
+@pytest.fixture
+async def old(second_release, postgres_database, tmp_path):
+    await asyncio.to_thread(upgrade, postgres_database)
+    node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(second_release))
+    yield node
+    await node.kill()
+
+
+async def sweep(old):
+    """Return once the released node has ended the saga "control", which becomes due last."""
+    async with SagaClient(old.address) as client:
+        assert isinstance(await client.handle(waiting("control", 4), "control").wait(BOUND), Compensated)
+
+
+async def test_saga_with_a_replay_waits_for_a_current_node(old, postgres_database, tmp_path):
+    bank, replaying, answer = Service("test.Bank", guarantee=Guarantee.BARRIER), asyncio.Event(), asyncio.Event()
+
+    @bank.step
+    async def debit(_: Payment) -> Payment:
+        if current_step().attempt == 1:
+            raise ConnectionError
+        replaying.set()
+        await answer.wait()
+        raise Rejected("declined", sealed=True)
+
+    @debit.compensate
+    async def refund(_: Payment, __: Payment | None) -> None:
+        raise AssertionError("nothing was debited")
+
+    saga = Saga("pay", input=Payment)
+    saga.step("debit", debit(saga.input), rejected_if=lambda paid: paid.declined, retry=Retry(maximum_attempts=1))
+    await old.start()
+    server = ParticipantServer("bank", coordinator=old.address)
+    server.add(bank)
+    async with server:
+        await server.announced()
+        async with in_process_coordinator(tmp_path, ledger_url=postgres_database, stop_grace_s=0.1) as new:
+            await new.client.start(saga, Payment(), saga_id="s")
+            await replaying.wait()
+            await new.client.start(waiting("control", 4), Payment(), saga_id="control")
+        await sweep(old)
+        assert ("s",) not in ask(postgres_database, OWNED)
+        answer.set()
+        async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
+            assert isinstance(await new.client.handle(saga, "s").wait(BOUND), Compensated)
+            assert not (await new.client.get("s")).dead_letters
+
+
+async def test_restored_saga_waits_for_a_current_node(old, postgres_database, tmp_path):
+    saga = waiting("order", 3)
+    async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
+        await new.client.start(saga, Payment(), saga_id="s")
+    async with in_process_coordinator(tmp_path, ledger_url=postgres_database, start_held=True) as new:
+        await old.start()
+        async with SagaClient(old.address) as client:
+            await client.start(waiting("control", 4), Payment(), saga_id="control")
+        await sweep(old)
+        assert (await new.client.get("s")).failure.reason == ""
+        await OperatorServiceStub(new.channel).ReleaseHold(ReleaseHoldRequest(scope=Hold.SCOPE_EVERYTHING))
+        assert (await new.client.handle(saga, "s").wait(BOUND)).unproven
+
+
+@dataclass
+class Reply:
+    accepted: bool | None = None
+
+
+async def test_older_node_neither_starts_nor_runs_a_sleep_or_a_new_wait(old, postgres_database, tmp_path):
+    second, sagas = timedelta(seconds=1), [Saga(name, input=Payment) for name in ("sleeps", "first", "continues")]
+    sagas[0].sleep("pause", 2 * second)
+    sagas[1].wait_for_first("reply", Reply, timeout=2 * second, best_effort=True)
+    sagas[2].wait_for("reply", Reply, timeout=2 * second, on_timeout="continue")
+    await old.start()
+    async with in_process_coordinator(tmp_path, ledger_url=postgres_database, stop_grace_s=0.1) as new:
+        for saga in sagas:
+            await new.client.start(saga, Payment(), saga_id=saga.name)
+        await new.client.start(waiting("control", 4), Payment(), saga_id="control")
+    async with SagaClient(old.address) as client:
+        for saga in sagas:
+            with pytest.raises(CoordinatorError, match="use a newer coordinator"):
+                await client.start(saga, Payment())
+            with pytest.raises(CoordinatorError, match="can't be compiled"):
+                await client.start(saga.name, Payment())
+    await sweep(old)
+    assert ask(postgres_database, "SELECT count(*) FROM saga WHERE state = 'RUNNING'") == [(3,)]
+    async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
+        for saga in sagas:
+            await new.client.handle(saga, saga.name).result(BOUND)
+            assert not (await new.client.get(saga.name)).dead_letters

@@ -1,0 +1,101 @@
+"""Dataclass payloads keep their meaning between the released SDK and this one, in either direction."""
+
+import os
+import sys
+from contextlib import AsyncExitStack
+
+import pytest
+
+from tests.support.processes import CHECKOUT, spawn_async
+from tests.support.release import python_path
+from tests.support.scenarios.processes import Process, coordinator
+from tests.system.compatibility import orders
+
+pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
+
+SERVICE = """
+import asyncio, sys
+from dataclasses import dataclass
+from amends import ParticipantServer, Saga, SagaClient, Service
+
+@dataclass
+class Order:
+    price: {kind}
+
+service = Service("{name}.Orders")
+
+@service.step
+def double(request: Order) -> Order:
+    return Order(request.price * 2)
+
+saga = Saga("{name}", input=Order, output=Order)
+saga.output(Order)(price=saga.pivot("double", double(saga.input)).response.price)
+
+async def main():
+    server = ParticipantServer("{name}", coordinator=sys.argv[1])
+    server.add(service)
+    async with server, SagaClient(sys.argv[1]) as client:
+        assert (await client.run(saga, Order({kind}(1)))).output == Order({kind}(1) * 2)
+        print("listening on 127.0.0.1:0", flush=True)
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture
+async def running():
+    async with AsyncExitStack() as stack:
+
+        async def start(process):
+            stack.push_async_callback(process.kill)
+            await process.start()
+            return process
+
+        yield start
+
+
+def participant(tree, node, folder):
+    return Process([orders.__name__, "serve", node.address], {"PYTHONPATH": python_path(tree)}, folder / "orders.log")
+
+
+async def play(role, tree, node):
+    environment = {**os.environ, "PYTHONPATH": python_path(tree)}
+    async with spawn_async(
+        sys.executable, "-m", orders.__name__, role, node.address, cwd=CHECKOUT, env=environment
+    ) as run:
+        assert await run.wait() == 0
+
+
+async def test_running_sagas_finish_and_their_requests_can_be_repeated(later_release, running, tmp_path):
+    """S9."""
+    node = await running(coordinator(tmp_path, PYTHONPATH=python_path(later_release)))
+    released = await running(participant(later_release, node, tmp_path))
+    await play("begin", later_release, node)
+    await node.stop()
+    await released.kill()
+    node.set(PYTHONPATH=python_path(CHECKOUT))
+    await node.start()
+    await running(participant(CHECKOUT, node, tmp_path))
+    await play("finish", CHECKOUT, node)
+    await play("run", later_release, node)
+
+
+async def test_released_participant_and_client_work_with_a_new_definition(later_release, running, tmp_path):
+    node = await running(coordinator(tmp_path))
+    await running(participant(later_release, node, tmp_path))
+    await play("run", CHECKOUT, node)
+    await play("by_name", later_release, node)
+
+
+async def test_unrelated_services_may_each_have_a_class_of_the_same_name(later_release, running, tmp_path):
+    node = await running(coordinator(tmp_path))
+    for name, kind, tree in (("one", "int", CHECKOUT), ("two", "str", CHECKOUT), ("three", "float", later_release)):
+        script = tmp_path / name / "main.py"
+        script.parent.mkdir()
+        script.write_text(SERVICE.format(name=name, kind=kind))
+        environment = {"PYTHONPATH": python_path(tree)}
+        service = await running(
+            Process([str(script), node.address], environment, tmp_path / "log", program=sys.executable)
+        )
+        assert service.running

@@ -1,0 +1,109 @@
+"""Signals and polling on a coordinator with virtual time (S11, S12, L1)."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from amends import InvalidRequestError, Saga, SagaNotFoundError, SignalConflictError, SignalNotExpectedError, not_
+from amends.testing import StandsStillError
+from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.system.control_flow.workshop import Decision, Job, Order, log, progress, rehearsed, states, work
+
+MINUTE = timedelta(minutes=1)
+YES, NO = Decision(approved=True, by="manager"), Decision(approved=False)
+
+approval = Saga("approval", input=Order)
+approval.step("hold", work(Job("slow")))
+decision = approval.wait_for("decision", Decision, timeout=MINUTE, rejected_if=lambda given: not_(given.approved))
+approval.pivot("confirm", work(Job(decision.response.by)))
+
+
+def drivers():
+    return [task for task in asyncio.all_tasks() if task.get_name() == "saga s"]
+
+
+@pytest.mark.parametrize(("delay_s", "state"), [(0, None), (30, "WAITING")])
+@rehearsed
+async def test_signal_is_stored_once_and_survives_a_crash(rehearsal, delay_s, state):
+    handle = await rehearsal.client.start(approval, Order(), saga_id="s")
+    await asyncio.sleep(delay_s)
+    assert states(await handle.get()).get("decision") == state
+    assert bool(drivers()) is (state is None), "a waiting saga has no driver"
+    await handle.signal(decision, YES, "within budget")
+    rehearsal.kill(restart_after=2 * MINUTE)
+    await handle.result()
+    assert log.done[-1] == "manager"
+    assert (await handle.get()).write_count == (await handle.signal("decision", YES)).write_count
+    with pytest.raises(SignalConflictError):
+        await handle.signal(decision, NO)
+    audit = await OperatorServiceStub(rehearsal.channel).ListAuditEntries(ListAuditEntriesRequest(saga_id="s"))
+    assert [(entry.verb, entry.reason) for entry in audit.audit_entries] == [("SignalSaga", "within budget")]
+
+
+@rehearsed
+async def test_rejecting_signal_compensates(rehearsal):
+    handle = await rehearsal.client.start(approval, Order())
+    await handle.signal(decision, NO)
+    assert ((await handle.wait()).reason, log.undone) == ("SIGNAL_REJECTED", ["slow"])
+
+
+@rehearsed
+async def test_timeout_compensates_and_a_later_signal_is_refused(rehearsal):
+    end = await rehearsal.run(approval, Order())
+    assert (end.reason, log.undone) == ("SIGNAL_TIMED_OUT", ["slow"])
+    with pytest.raises(SignalNotExpectedError, match="COMPENSATED"):
+        await rehearsal.client.signal(end.saga_id, decision, YES)
+
+
+@rehearsed
+async def test_invalid_signal_changes_nothing(rehearsal):
+    handle = await rehearsal.client.start(approval, Order())
+    for step, message, error in (
+        ("hold", YES, "its signals: decision"),
+        ("decision", Job(), "waits for a"),
+        ("decision", Decision(approved=True, by="x" * 2**20), "bytes"),
+    ):
+        with pytest.raises(InvalidRequestError, match=error):
+            await handle.signal(step, message)
+    with pytest.raises(SagaNotFoundError):
+        await rehearsal.client.signal("unknown", decision, YES)
+    assert "decision" not in states(await handle.get())
+
+
+@rehearsed
+async def test_timeout_past_the_pivot_parks_until_the_signal_arrives(rehearsal):
+    saga = Saga("s", input=Order)
+    saga.pivot("ship", work(Job()))
+    saga.wait_for("delivered", Decision, timeout=MINUTE)
+    with pytest.raises(StandsStillError, match="delivered BUDGET_SPENT"):
+        await rehearsal.run(saga, Order(), saga_id="s")
+    await rehearsal.client.signal("s", "delivered", YES)
+    ended = await rehearsal.settled("s")
+    assert (ended.state, ended.attention_required) == (ended.STATE_COMMITTED, False)
+
+
+def polling(needed):
+    saga = Saga("s", input=Order, output=Job)
+    saga.step("create", work(Job("machine")))
+    call = progress(Job(str(needed)))
+    ready = saga.poll("ready", call, until=lambda operation: operation.approved, interval=MINUTE, timeout=2.5 * MINUTE)
+    saga.output(Job)(name=ready.response.by)
+    return saga
+
+
+@rehearsed
+async def test_polling_keeps_the_last_response_and_ignores_downtime(rehearsal):
+    handle = await rehearsal.client.start(polling(3), Order(), saga_id="s")
+    await asyncio.sleep(30)
+    assert not drivers()
+    rehearsal.kill(restart_after=10 * MINUTE)
+    assert await handle.result() == Job("poll 3")
+
+
+@rehearsed
+async def test_polling_ends_at_its_timeout_and_compensates(rehearsal):
+    end = await rehearsal.run(polling(99), Order())
+    assert (end.reason, log.undone) == ("POLL_TIMED_OUT", ["machine"])
+    assert log.polls == pytest.approx([0, 60, 120, 150], abs=15)

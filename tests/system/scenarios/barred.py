@@ -1,0 +1,115 @@
+"""A coordinator and participants with the SDK's barrier, connected through a faulty network."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from sqlalchemy import delete
+from sqlalchemy.orm import sessionmaker
+
+from amends import ParticipantServer, current_step
+from amends.v1 import registry_service_pb2, saga_pb2
+from tests.support.api.samples import files_of
+from tests.support.barrier.stage import EFFECTS, NO_COORDINATOR, AsyncBarred, Handlers, PlainBarred
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.journal import Journal
+from tests.support.timelines.network import between
+from tests.support.timelines.participant import BARRIER, KEY
+from tests.support.timelines.stage import PARTICIPANT_LEASE_S, at_rest
+from tests.support.waiting import pause
+from timeline.v1 import timeline_pb2 as pb
+from timeline.v1.timeline_pb2_grpc import KeyServiceServicer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+    from pathlib import Path
+
+    from google.protobuf.message import Message
+    from sqlalchemy.orm import Session
+
+    from tests.support.barrier.stage import Body, Rig
+    from tests.support.scenarios.coordinator import InProcessCoordinator
+    from tests.support.timelines.network import Network
+    from tests.support.timelines.sagas import Timeline
+
+
+BARRED = ("sqlite-async", "postgresql-plain")
+"""Covers each database and session type once. The barrier's own suite covers every combination."""
+
+
+class AsyncElsewhere(AsyncBarred, KeyServiceServicer):
+    """The same handlers, for a participant that did not receive the action."""
+
+
+class PlainElsewhere(PlainBarred, KeyServiceServicer):
+    """The same for sync sessions."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scene:
+    """The running system.
+
+    Attributes:
+        network: The proxy in front of both participants, "barrier" and "elsewhere".
+        rig: The participants' database.
+        ran: The handler bodies that ran, in order, as "step/direction".
+    """
+
+    coordinator: InProcessCoordinator
+    network: Network
+    rig: Rig
+    ran: list[str]
+
+    async def wait_at_rest(self, saga: Timeline) -> saga_pb2.Saga:
+        """Run a saga until it ends or needs an operator."""
+        await self.coordinator.client.start(saga, pb.TimelineInput(), saga_id="s")
+        while not at_rest(found := await self.coordinator.client.get("s")):
+            await pause()
+        return found
+
+
+@asynccontextmanager
+async def barred(rig: Rig, data: Path) -> AsyncGenerator[Scene]:
+    ran: list[str] = []
+    handlers = Handlers(do=_recorded(ran, _insert_row), undo=_recorded(ran, _delete_row))
+    server = ParticipantServer("both", coordinator=NO_COORDINATOR, stop_grace_s=0)
+    if isinstance(rig.sessions, sessionmaker):
+        server.add(PlainElsewhere(handlers, rig.sessions))
+    else:
+        server.add(AsyncElsewhere(handlers, rig.sessions))
+    async with (
+        server,
+        between(Journal(data / "journal.jsonl"), server.address) as network,
+        in_process_coordinator(data, participant_lease_s=PARTICIPANT_LEASE_S) as coordinator,
+    ):
+        for name, service in (("barrier", BARRIER), ("elsewhere", KEY)):
+            await coordinator.registry.RegisterParticipant(
+                registry_service_pb2.RegisterParticipantRequest(
+                    name=name,
+                    services=[service],
+                    instance=registry_service_pb2.ParticipantInstance(instance_id="i-1", address=network.address),
+                    descriptors=files_of(pb.DESCRIPTOR),
+                )
+            )
+        yield Scene(coordinator=coordinator, network=network, rig=rig, ran=ran)
+
+
+def _recorded(ran: list[str], body: Body) -> Body:
+    def run(session: Session) -> Message:
+        step = current_step()
+        ran.append(f"{step.step}/{step.direction}")
+        return body(session)
+
+    return run
+
+
+def _insert_row(session: Session) -> pb.DoResponse:
+    session.execute(EFFECTS.insert().values(name=current_step().step))
+    return pb.DoResponse(effect_id=current_step().step)
+
+
+def _delete_row(session: Session) -> pb.UndoResponse:
+    session.execute(delete(EFFECTS).where(EFFECTS.c.name == current_step().step))
+    return pb.UndoResponse()

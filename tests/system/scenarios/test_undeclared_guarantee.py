@@ -1,0 +1,44 @@
+"""A retry at a static participant is safe only if its guarantee was declared."""
+
+import grpc
+import pytest
+
+from amends import Guarantee, Saga
+from amends.v1 import registry_service_pb2 as pb
+from scenario.v1 import scenario_pb2
+from tests.support.api.samples import files_of
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.raw import Reply, raw_steps
+from tests.support.scenarios.sagas import QUICK, Do, Undo
+
+pytestmark = pytest.mark.scenario
+
+LOST_ONCE = [Reply(code=grpc.StatusCode.DEADLINE_EXCEEDED), Reply()]
+REJECTED = [Reply(code=grpc.StatusCode.FAILED_PRECONDITION)]
+
+
+@pytest.mark.parametrize(
+    ("static", "guarantee", "replies", "unproven"),
+    [
+        pytest.param(True, None, {"a": LOST_ONCE}, True, id="retried_action"),
+        pytest.param(True, None, {"b": REJECTED, "undo_a": LOST_ONCE}, True, id="retried_compensation"),
+        pytest.param(True, None, {}, False, id="no_retry"),
+        pytest.param(True, Guarantee.KEY, {"a": LOST_ONCE}, False, id="declared"),
+        pytest.param(False, None, {"a": LOST_ONCE}, False, id="self_registered"),
+    ],
+)
+async def test_retry_without_a_declared_guarantee_is_unproven(tmp_path, static, guarantee, replies, unproven):
+    """S3, S4: the call may have run twice."""
+    saga = Saga("pay", input=scenario_pb2.ScenarioInput)
+    for name in "ab":
+        saga.step(name, Do(name=name), guarantee=guarantee).compensated_by(Undo(name=name), retry=QUICK)
+    async with raw_steps(replies) as participant, in_process_coordinator(tmp_path) as coordinator:
+        if static:
+            connection, files = pb.StaticConnection(target=participant.address), files_of(scenario_pb2.DESCRIPTOR)
+            request = pb.RegisterParticipantRequest(name="steps", connection=connection, descriptors=files)
+            await coordinator.registry.RegisterParticipant(request)
+        else:
+            await coordinator.announce("steps", participant.address)
+        handle = await coordinator.client.start(saga, scenario_pb2.ScenarioInput(), saga_id="s")
+        await handle.wait()
+        assert (await coordinator.client.get("s")).unproven is unproven

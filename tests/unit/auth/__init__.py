@@ -1,1 +1,0 @@
-"""The auth package without a server."""

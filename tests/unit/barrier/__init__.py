@@ -1,1 +1,0 @@
-"""Tests of the barrier's parts that need no server."""

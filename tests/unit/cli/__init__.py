@@ -1,1 +1,0 @@
-"""Tests of single modules of the command line."""

@@ -1,1 +1,0 @@
-"""The engine with in-memory participants."""

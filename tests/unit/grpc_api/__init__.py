@@ -1,1 +1,0 @@
-"""Unit tests of the API and the participant registry."""

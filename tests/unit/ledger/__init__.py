@@ -1,1 +1,0 @@
-"""Ledger code that needs no database."""

@@ -1,1 +1,0 @@
-"""Publishing, checked without a database."""

@@ -1,1 +1,0 @@
-"""Unit tests of logs and the event feed."""

@@ -1,0 +1,1 @@
+"""Programs that search for bugs, and their tests."""

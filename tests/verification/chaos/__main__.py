@@ -1,0 +1,91 @@
+"""Kills and pauses nodes, kills participants and fails PostgreSQL over under load, then audits every saga."""
+# ruff: noqa: T201 - this is a command line program
+
+import argparse
+import asyncio
+import logging
+import random
+import shutil
+import statistics
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+
+from tests.support.generated.evidence import count_outcomes
+from tests.support.postgres import NOT_TESTED, find_package
+from tests.support.processes import CHECKOUT
+from tests.verification.chaos.audit import KINDS, audit
+from tests.verification.chaos.load import running_load
+from tests.verification.chaos.system import System, running_system
+
+FAULTS = {
+    "node_kills": System.kill_node,
+    "pauses": System.pause_node,
+    "participant_kills": System.kill_participant,
+    "failovers": System.fail_over,
+}
+FULL = {"sagas": 5_000, "node_kills": 30, "pauses": 5, "participant_kills": 10}
+SHORT = {"sagas": 250, "node_kills": 2, "pauses": 1, "participant_kills": 1}
+
+
+async def run(options, data, package):
+    """Return the counts of sagas and faults, and the audit's findings."""
+    plan = [kind for kind in FAULTS if kind in FULL for _ in range(getattr(options, kind))]
+    random.Random(options.seed).shuffle(plan)
+    plan.insert(len(plan) // 2, "failovers")
+    began_s, injected = time.monotonic(), dict.fromkeys(FAULTS, 0)
+    async with running_system(data, package, lease_s=options.lease) as system:
+        async with running_load(system, rate=options.rate, seed=options.seed) as load:
+            for number, kind in enumerate(plan, start=1):
+                await load.progress(max(10, options.sagas * number // (len(plan) + 1) - load.finished_count))
+                await FAULTS[kind](system)
+                injected[kind] += 1
+                elapsed_s = time.monotonic() - began_s
+                print(f"{elapsed_s:4.0f} s  sagas={load.finished_count} {kind}={injected[kind]}", flush=True)
+            await load.progress(max(10, options.sagas - load.finished_count))
+        findings = await audit(system, load)
+    if times_s := system.takeovers_s:
+        print(f"takeover: median={statistics.median(times_s):.1f}s max={max(times_s):.1f}s lease={options.lease:g}s")
+    print("kinds:", _pairs(Counter("driven" if each.saga.runs else "declared" for each in load.evidences)))
+    print("clients:", _pairs(Counter("sync" if each.saga.blocking else "async" for each in load.evidences)))
+    print("outcomes:", _pairs(count_outcomes(load.evidences)))
+    return {"sagas": len(load.evidences), **injected}, findings
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="make chaos", description=__doc__)
+    parser.add_argument("--short", action="store_true", help=f"default to {_pairs(SHORT)}")
+    for name, count in FULL.items():
+        parser.add_argument(f"--{name.replace('_', '-')}", type=int, metavar="N", help=f"default: {count}")
+    parser.add_argument("--rate", type=float, default=16, help="sagas started per second")
+    parser.add_argument("--lease", type=float, default=3, help="the nodes' lease in seconds")
+    parser.add_argument("--seed", type=int, default=0, help="selects the sagas and the order of the faults")
+    parser.set_defaults(**(SHORT if parser.parse_args().short else FULL))
+    options, package = parser.parse_args(), find_package()
+    if not (options.rate > 0 and options.lease > 0):
+        parser.error("--rate and --lease must be positive")
+    if package is None:
+        sys.exit(NOT_TESTED)
+    logging.getLogger("amends.client").setLevel(logging.ERROR)  # many sagas retry a step on purpose
+    (CHECKOUT / "var").mkdir(exist_ok=True)
+    data = Path(tempfile.mkdtemp(prefix="chaos-", dir=CHECKOUT / "var"))
+    print(f"A failed run keeps its logs in {data.relative_to(CHECKOUT)}", flush=True)
+    counts, findings = asyncio.run(run(options, data, package))
+    counts |= dict.fromkeys(KINDS, 0)
+    for kind, description in findings:
+        counts[kind] += 1
+        print(f"{kind}: {description}")
+    if not findings:
+        shutil.rmtree(data)
+    print("chaos:", _pairs(counts))
+    return int(bool(findings))
+
+
+def _pairs(counts):
+    return " ".join(f"{name}={count}" for name, count in counts.items())
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,108 @@
+"""Runs generated sagas through SDK clients at a steady rate."""
+
+import asyncio
+import itertools
+import random
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from datetime import timedelta
+
+import grpc
+
+from amends import SagaClient, SyncSagaClient
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.support.generated.actors import Host, play
+from tests.support.generated.draw import draw_real_time_saga
+from tests.support.generated.evidence import Evidence
+from tests.support.generated.participants import Database
+from tests.support.generated.scenario import PARTICIPANTS
+from tests.support.waiting import eventually
+from tests.verification.chaos.threaded import Threaded
+
+CLIENTS = 6
+SAGAS_PER_SHAPE = 12
+"""A node validates and stores new steps one at a time. If every saga had its own, that queue would time clients out."""
+SHAPES_IN_USE = 8
+MAX_IN_FLIGHT = 64
+"""On a slow machine this lowers the rate, so that overload does not look like a fault."""
+FINISH_BOUND_S = 150
+QUIET_S = 6
+DRIVER_PATIENCE = timedelta(minutes=1)
+"""A driver retries for its saga's idle timeout. The load shortens that, so this restores the default's length."""
+
+
+class Load:
+    """Starts sagas, and keeps what their clients were told."""
+
+    def __init__(self, hosts, databases):
+        self._hosts, self.databases = itertools.cycle(hosts), databases
+        self.evidences, self.tasks = [], set()
+
+    @property
+    def finished_count(self):
+        return len(self.evidences) - len(self.tasks)
+
+    async def progress(self, count):
+        """Wait until `count` more sagas have finished."""
+        goal = self.finished_count + count
+        while (before := self.finished_count) < goal:
+            await eventually(lambda: self.finished_count > before, what="a saga finishes", bound_s=FINISH_BOUND_S)
+
+    async def generate(self, rate, seed):
+        chance = random.Random(seed)
+        while True:
+            if len(self.tasks) < MAX_IN_FLIGHT:
+                shape = seed * 100_000 + len(self.evidences) // SAGAS_PER_SHAPE + chance.randrange(SHAPES_IN_USE)
+                saga = draw_real_time_saga(shape, f"s{shape}")
+                self.add(Evidence(f"{saga.name}-{len(self.evidences)}", saga))
+            await asyncio.sleep(1 / rate)
+
+    def add(self, evidence):
+        self.evidences.append(evidence)
+        task = asyncio.create_task(play(next(self._hosts), evidence))
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+
+
+@asynccontextmanager
+async def running_load(system, *, rate, seed=0):
+    """Start `rate` sagas per second during the block, then wait for them."""
+    async with AsyncExitStack() as cleanup:
+        databases = {name: Database(name, time.time, system.data / f"{name}.db") for name in PARTICIPANTS}
+        for database in databases.values():
+            cleanup.callback(database.engine.dispose)
+        addresses = system.target.split(",")
+        channels = [await cleanup.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses]
+        operators = itertools.cycle([OperatorServiceStub(channel) for channel in channels])
+
+        threads = ThreadPoolExecutor(4 * MAX_IN_FLIGHT)
+        cleanup.callback(threads.shutdown, wait=False)
+        blocking = cleanup.enter_context(SyncSagaClient(system.target, unavailable_timeout=DRIVER_PATIENCE))
+
+        def new_driver():
+            return SagaClient(system.target, unavailable_timeout=DRIVER_PATIENCE)
+
+        async def new_host():
+            driver = await cleanup.enter_async_context(new_driver())
+            host = Host(
+                client=await cleanup.enter_async_context(SagaClient(system.target)),
+                connect=lambda own: new_driver() if own else nullcontext(driver),
+                operator=lambda: next(operators),
+                databases=databases,
+                now=time.time,
+                quiet_s=QUIET_S,
+            )
+            host.blocking = Threaded(blocking, threads)
+            return host
+
+        load = Load([await new_host() for _ in range(CLIENTS)], databases)
+        generating = asyncio.create_task(load.generate(rate, seed))
+        try:
+            yield load
+            generating.cancel()
+            await asyncio.wait([generating, *load.tasks], timeout=FINISH_BOUND_S)
+        finally:
+            for task in (tasks := [generating, *load.tasks]):
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,46 @@
+"""A step gets the value that plain Python would compute, or the field is refused by name."""
+
+import re
+
+import pytest
+
+from amends._definition.payloads.codec import Codec
+from amends._definition.payloads.value_types import BUILTIN
+from tests.verification.differential import oracle
+from tests.verification.differential.annotations import SCALARS
+from tests.verification.differential.search import MismatchError, Tally, replay, search
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cases", [250, pytest.param(800, marks=pytest.mark.exhaustive)])
+def test_generated_programs_agree_with_plain_python(cases):
+    search(tally := Tally(), cases=cases, seed=1, shrink=False)
+    assert tally.cases >= cases > tally.refused * 2
+
+
+@pytest.mark.slow
+def test_lost_field_is_reported_with_its_source_and_replays(monkeypatch):
+    decode = Codec._decode_fields
+
+    def without_text(*arguments):
+        return {name: "" if isinstance(value, str) else value for name, value in decode(*arguments).items()}
+
+    monkeypatch.setattr(Codec, "_decode_fields", without_text)
+    with pytest.raises(MismatchError, match="class Alpha") as found:
+        search(Tally(), cases=800, seed=1, shrink=False)
+    token = re.search(r"--replay (\S+)\"", str(found.value))[1]
+    with pytest.raises(MismatchError):
+        replay(token, Tally())
+    monkeypatch.undo()
+    replay(token, tally := Tally())
+    assert tally.cases > tally.mismatches == 0
+
+
+def test_generator_has_every_supported_scalar_type():
+    assert {each.__name__ for each in BUILTIN} <= SCALARS.keys()
+
+
+def test_oracle_tells_equal_values_of_different_types_apart():
+    values = [1, 1.0, True, [1], (1,), {1}, frozenset({1}), {1: 1}, {True: 1}]
+    assert len({repr(oracle.snapshot(each)) for each in values}) == len(values)

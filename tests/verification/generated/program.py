@@ -1,0 +1,92 @@
+"""Runs seeded random sagas on the real engine under random faults, and checks the participants' data."""
+# ruff: noqa: T201 - this is a command line program
+
+import argparse
+import multiprocessing
+import os
+import zlib
+from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
+
+from tests.support.generated.draw import draw_scenario
+from tests.support.generated.evidence import count_outcomes
+from tests.support.generated.shrink import decode, describe, encode, shrink
+from tests.verification.generated.simulation import simulate
+
+
+def check(scenario, *, trace=False):
+    """Return the scenario's violations, and the counts of its sagas and their outcomes."""
+    try:
+        report = simulate(scenario, trace=trace)
+    except Exception as error:
+        error.add_note(replay_command(scenario))
+        raise
+    if trace:
+        print(describe(scenario), report.trace, sep="\n")
+    return report.violations, {"sagas": len(report.evidences), **count_outcomes(report.evidences)}
+
+
+def check_seed(seed):
+    return check(draw_scenario(seed))
+
+
+def replay_command(scenario):
+    return f'replay: make generated ARGS="--replay {encode(scenario)}"'
+
+
+def print_shrunk(scenario, rule):
+    def breaks_rule(candidate):
+        return [each for each in simulate(candidate).violations if each.rule == rule]
+
+    small = shrink(scenario, breaks_rule)
+    print(f"seed {scenario.seed} shrinks to:", describe(small), *breaks_rule(small)[:1], sep="\n")
+    print(replay_command(small), flush=True)
+
+
+def run_seeds(options):
+    """Yield the result of each seed. Print each failure, and shrink the first of each rule."""
+    seeds, shrunk = range(options.first, options.first + options.seeds), set()
+    workers = min(options.workers, len(seeds) // 20)
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(workers, context) if workers > 1 else nullcontext() as pool:
+        results = pool.map(check_seed, seeds, chunksize=5) if pool else map(check_seed, seeds)
+        for seed, (violations, counts) in zip(seeds, results, strict=True):
+            yield violations, counts
+            if not violations:
+                continue
+            print(f"seed {seed}:", *violations[:3], sep="\n  ", flush=True)
+            if violations[0].rule not in shrunk and len(shrunk) < options.shrink:
+                shrunk.add(violations[0].rule)
+                print_shrunk(draw_scenario(seed), violations[0].rule)
+            else:
+                print(f'  replay: make generated SEEDS=1 ARGS="--first {seed}"')
+
+
+def main(arguments=None) -> int:
+    parser = argparse.ArgumentParser(prog="make generated", description=__doc__)
+    parser.add_argument("--seeds", type=int, default=300, help="how many seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--workers", type=int, default=min(os.cpu_count() or 1, 8), help="the number of processes")
+    parser.add_argument("--shrink", type=int, default=3, metavar="N", help="shrink at most N failures")
+    parser.add_argument("--replay", metavar="SCENARIO", help="run a printed scenario, and show every call and write")
+    options = parser.parse_args(arguments)
+    if options.seeds < 1:
+        parser.error("--seeds must be at least 1")
+    if options.replay is None:
+        results = run_seeds(options)
+    else:
+        try:
+            scenario = decode(options.replay)
+        except (ValueError, TypeError, zlib.error) as error:
+            parser.error(f"--replay needs the whole word that a failure printed: {error}")
+        results = [check(scenario, trace=True)]
+        print(*results[0][0], sep="\n")
+    totals, rules = Counter(), Counter()
+    for violations, counts in results:
+        totals.update(counts)
+        rules.update(violation.rule for violation in violations)
+    sagas, unfinished = totals.pop("sagas"), rules.pop("unfinished", 0)
+    print("outcomes:", *(f"{name}={count}" for name, count in totals.items()))
+    print(f"generated: sagas={sagas} violations={rules.total()} unfinished={unfinished}")
+    return int(bool(rules or unfinished))

@@ -1,0 +1,106 @@
+"""Shrunk scenarios that once broke the oracle. They keep their meaning when the generator changes."""
+
+import pytest
+
+from amends_coordinator.core import decide, guards, restore
+from amends_coordinator.engine.execution import requests
+from tests.support.generated.scenario import NEVER, CallFault, Command, Incident, Run, Saga, Scenario, Step
+from tests.verification.generated.simulation import simulate
+
+SCENARIOS = {
+    "refund of a declined debit": (
+        Saga("s", (Step("a", behavior="decline", retry="one_attempt", faults=(CallFault("reset"),)),)),
+    ),
+    "resumed run rejects an effect that happened": (
+        Saga(
+            "s",
+            (Step("a", "effect", undo="by_key", behavior="reject", attempts="retries"),),
+            runs=(Run(interrupt="in_effect"), Run(resume=True)),
+        ),
+    ),
+    "best-effort step of throttled sagas": (
+        Saga("s", (Step("a", "read_only", "key", retry="short", best_effort=True),), copies=24, timeout_s=45),
+        Incident("down", duration_s=150, participant="left"),
+    ),
+    "effect that expires while the coordinator is down": (
+        Saga("s", (Step("a", "effect", timeout_s=2),), runs=(Run(),)),
+        Incident("crash", at_s=0.11, duration_s=20),
+    ),
+    "read-only call with a window while the clock is corrected": (
+        Saga("s", (Step("a", "read_only", window_s=20, faults=(CallFault("lose_reply"),)),)),
+        Incident("clock_correction", duration_s=1, amount_s=30),
+    ),
+    "terminated saga under HALT": (
+        Saga(
+            "s",
+            (Step("a"), Step("b", faults=(CallFault("lose_reply"),))),
+            commands=(Command("terminate", at_s=1),),
+            policy="HALT",
+        ),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario_passes(name):
+    saga, *incidents = SCENARIOS[name]
+    assert simulate(Scenario(0, (saga,), tuple(incidents))).violations == []
+
+
+RESET = (CallFault("reset"),)
+RULES = {
+    "_is_static": (requests, "duplicated", Saga("s", (Step("a", guard="naive", participant="legacy", faults=RESET),))),
+    "_barrier_changed": (
+        requests,
+        "effect-left",
+        Saga("s", (Step("a", guard="rolling", participant="right", retry="one_attempt", faults=RESET),), copies=8),
+        Incident("rollout", duration_s=60),
+    ),
+    "try_later_is_charged": (
+        guards,
+        "letter-missing",
+        Saga(
+            "s",
+            (
+                Step("a", undo_behavior="try_later", undo_attempts=NEVER, undo_retry="short"),
+                Step("b", behavior="reject"),
+            ),
+        ),
+    ),
+    "awaits_client": (
+        guards,
+        "healthy-rolled-back",
+        Saga("s", (Step("a", protobuf=True),), runs=(Run(ending="detach"),)),
+        Incident("restore", at_s=3),
+    ),
+    "must_pause": (
+        restore,
+        "duplicated",
+        Saga(
+            "s",
+            (
+                Step("a", behavior="reject"),
+                Step("b", "on_compensated", "none", behavior="reject", attempts="first", retry="one_attempt"),
+            ),
+            operator="retry",
+        ),
+        Incident("restore", at_s=0.8, duration_s=1, amount_s=20, lost_s=3),
+    ),
+    "clamp_future_times": (
+        decide,
+        "unfinished",
+        Saga("s", (Step("a", "retriable", faults=RESET),)),
+        Incident("clock_correction", duration_s=0.3, amount_s=86_400),
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RULES)
+def test_scenario_fails_only_without_its_rule(name, monkeypatch):
+    """S3, S4, L1: static participants, rollouts, restores and clock steps reach the rules that exist for them."""
+    module, rule, saga, *incidents = RULES[name]
+    scenario = Scenario(0, (saga,), tuple(incidents))
+    assert simulate(scenario).violations == []
+    monkeypatch.setattr(module, name, lambda *_: False)
+    assert rule in {each.rule for each in simulate(scenario).violations}

@@ -1,0 +1,247 @@
+"""Maps equivalent sagas to one key: times are relative to now and counters saturate at their limits.
+
+Keys omit what the core never reads: messages, closed dead letters, earlier attempts and row order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import NamedTuple
+
+from amends_coordinator.core.budget import unanswered
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.plan import Plan, StepPlan
+from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
+from amends_coordinator.core.model.states import (
+    DeadLetterReason,
+    Direction,
+    Guarantee,
+    IntentState,
+    Resolution,
+    SagaState,
+)
+from tests.verification.model.explore.shapes import FAR_US, GRACE_US, REDEPLOYED, TICK_US
+
+NODE = NodeId("node-1")
+MAX_ATTEMPTS = 2
+"""The core only tells the first attempt from later ones, because the plans use a constant backoff."""
+
+OPEN_STATES = frozenset({IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED})
+
+
+class LetterKey(NamedTuple):
+    step: StepName | None
+    direction: Direction | None
+    reason: DeadLetterReason
+    is_open: bool
+
+
+class IntentKey(NamedTuple):
+    step: StepName
+    direction: Direction
+    state: IntentState
+    attempt: int
+    started: int
+    ended: int | None
+    created: int
+    waits: int | None
+    unsettled: bool
+    refusals: int
+    spent_us: int
+    unsent_us: int
+    response: bytes | None
+    key_forced: bool
+    resolution: Resolution | None
+    request: bytes
+    spent_attempts: int
+    barrier_missing: tuple[bool, ...]
+    restored: bool
+    instances: tuple[str, ...]
+
+
+class SagaKey(NamedTuple):
+    """Sagas with equal keys get equal decisions."""
+
+    state: SagaState
+    point_of_no_return_passed: bool
+    abort_requested: bool
+    unproven: bool
+    is_late: bool
+    owed: int
+    due: int | None
+    failed: int | None
+    letters: tuple[LetterKey, ...]
+    intents: tuple[IntentKey, ...]
+
+
+def key_of(saga: Saga, now: int) -> SagaKey:
+    """Return a saga's key at time `now`."""
+    running = saga.state is SagaState.RUNNING
+    failed = None
+    if saga.failure is not None:
+        in_grace = saga.state is SagaState.COMPENSATING and any(
+            intent.in_flight and intent.direction is not Direction.COMPENSATION for intent in saga.intents
+        )
+        failed = max(saga.failure.time - now, -GRACE_US) if in_grace else 0
+        for intent in saga.intents:
+            if (
+                intent.in_flight
+                and intent.direction is Direction.LOOKUP
+                and intent.attempt_start_time >= saga.failure.time
+            ):
+                # A lookup that began after the failure has no grace period, so saturation must keep that order.
+                failed = min(failed, _intent_key(saga.plan, intent, now).started)
+    intents = [_intent_key(saga.plan, intent, now) for intent in saga.intents]
+    letters = [
+        LetterKey(letter.step, letter.direction, letter.reason, letter.closed_time is None)
+        for letter in saga.dead_letters
+        if letter.closed_time is None or letter.reason is DeadLetterReason.TIMED_OUT
+    ]
+    due_time = saga.due_time
+    return SagaKey(
+        saga.state,
+        saga.point_of_no_return_passed,
+        running and saga.abort_requested,
+        saga.unproven,
+        running and now >= saga.deadline_time,
+        saga.compensations_owed,
+        None if due_time is None else FAR_US if now < due_time == saga.deadline_time else max(0, due_time - now),
+        failed,
+        tuple(sorted(letters, key=str)),
+        tuple(sorted(intents, key=_row_order)),
+    )
+
+
+def saga_from(key: SagaKey, plan: Plan) -> Saga:
+    """Rebuild a saga from its key, at time 0."""
+    zero = Instant(0)
+    failure = None
+    if key.failed is not None:
+        failure = Failure(step=None, reason="", status_code="", message="", time=Instant(key.failed))
+    return Saga(
+        id=SagaId("s"),
+        plan=plan,
+        state=key.state,
+        failure=failure,
+        point_of_no_return_passed=key.point_of_no_return_passed,
+        abort_requested=key.abort_requested,
+        unproven=key.unproven,
+        intents=tuple(_intent_from(intent, plan.by_name[intent.step]) for intent in key.intents),
+        dead_letters=tuple(_letter_from(number, letter) for number, letter in enumerate(key.letters, start=1)),
+        compensations_owed=key.owed,
+        due_time=None if key.due is None else Instant(key.due),
+        created_time=zero,
+        updated_time=Instant(-1),
+        progress_time=Instant(-1),
+        ended_time=zero if key.state.ended else None,
+        deadline_time=Instant(0 if key.is_late else FAR_US),
+    )
+
+
+def _row_order(intent: IntentKey) -> tuple[Hashable, ...]:
+    return (intent.step, intent.direction)
+
+
+def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
+    step = plan.by_name[intent.step]
+    call = step.call(intent.direction)
+    is_open, pending = intent.state in OPEN_STATES, intent.state is IntentState.PENDING
+    is_silent = step.item_of is not None and intent.state is IntentState.FAILED and unanswered(intent)
+    window_us, total_us = call.idempotency_window_us, call.retry.total_timeout_us
+    started = 0
+    if intent.in_flight or (is_open and step.settle_delay_us is not None):
+        started = max(intent.attempt_start_time - now, -_oldest(step, intent.direction))
+    last = intent.attempts[-1] if intent.attempts and not intent.in_flight else None
+    ended = None if last is None or last.end_time is None else 0
+    if last is not None and last.end_time is not None and started:
+        ended = max(last.end_time - now, -_oldest(step, intent.direction))
+    created = max(intent.created_time - now, -window_us - _oldest(step, Direction.ACTION)) if window_us else 0
+    is_action = intent.direction is Direction.ACTION
+    doubles = step.guarantee is Guarantee.NONE or window_us or not call.guarantee_declared
+    doubles = doubles or step.participant == REDEPLOYED
+    matters = intent.direction is not Direction.LOOKUP and (is_action or (doubles and is_open))
+    waits = None if intent.next_attempt_time is None else max(0, intent.next_attempt_time - now)
+    return IntentKey(
+        intent.step,
+        intent.direction,
+        intent.state,
+        min(MAX_ATTEMPTS if is_open else 1, intent.attempt),
+        started,
+        ended,
+        created,
+        waits,
+        intent.unsettled and bool(matters),
+        min(intent.refusals, call.retry.maximum_refusals) if is_open else 0,
+        min(intent.spent_us, total_us) if is_open or is_silent else 0,
+        min(intent.unsent_us, total_us) if pending or is_silent else 0,
+        intent.response if is_action else None,
+        intent.key_forced and bool(window_us),
+        intent.resolution,
+        intent.request,
+        min(intent.spent_attempts, call.retry.maximum_attempts) if is_open else 0,
+        _missing_barriers(intent) if intent.barrier_missing else (False,),
+        is_open and bool(intent.attempts) and intent.attempts[-1].restored,
+        intent.instances,
+    )
+
+
+def _missing_barriers(intent: Intent) -> tuple[bool, ...]:
+    """An attempt inherits the mark of the one before it only when it ends."""
+    return tuple(attempt.barrier_missing for attempt in intent.attempts[-2 if intent.in_flight else -1 :])
+
+
+def _oldest(step: StepPlan, direction: Direction) -> int:
+    """Return the age beyond which an attempt's start no longer matters. An action's is compared with a lookup's."""
+    call = step.call(direction)
+    longest = max(call.retry.total_timeout_us, call.timeout_us + TICK_US)
+    return longest if direction is not Direction.ACTION else 2 * longest + (step.settle_delay_us or 0)
+
+
+def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
+    started = Instant(key.started)
+    ended = None if key.ended is None else Instant(key.ended)
+    attempts = tuple(
+        Attempt(
+            number=key.attempt,
+            node=NODE,
+            start_time=started,
+            end_time=ended,
+            barrier_missing=missing,
+            restored=key.restored,
+            instances=key.instances,
+        )
+        for missing in key.barrier_missing
+    )
+    return Intent(
+        step=key.step,
+        direction=key.direction,
+        method=step.call(key.direction).method,
+        participant=step.call(key.direction).method.partition("/")[0],
+        state=key.state,
+        attempt=key.attempt,
+        attempts=attempts if key.attempt else (),
+        next_attempt_time=None if key.waits is None else Instant(key.waits),
+        unsettled=key.unsettled,
+        refusals=key.refusals,
+        spent_us=key.spent_us,
+        spent_attempts=key.spent_attempts,
+        unsent_us=key.unsent_us,
+        response=key.response,
+        key_forced=key.key_forced,
+        resolution=key.resolution,
+        request=key.request,
+        created_time=Instant(key.created),
+        updated_time=Instant(-1),
+    )
+
+
+def _letter_from(number: int, key: LetterKey) -> DeadLetter:
+    return DeadLetter(
+        id=DeadLetterId(f"s/{key.step or '-'}/{(key.direction or '-').lower()}/{number}"),
+        step=key.step,
+        direction=key.direction,
+        reason=key.reason,
+        last_error="",
+        opened_time=Instant(0),
+        closed_time=None if key.is_open else Instant(0),
+    )

@@ -1,0 +1,137 @@
+"""Invariants of conditions, fan-out, best-effort and undo-only steps, signals, sleeps and polling."""
+
+from collections.abc import Iterator
+
+from amends_coordinator.core.commands import Command, Signal
+from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.plan import UNDO_ONLY, ForEachPlan, PollPlan, SignalPlan, SleepPlan, StepPlan
+from amends_coordinator.core.model.saga import STEP_DONE, Intent
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
+from tests.verification.model.explore.rules import Move
+from tests.verification.model.explore.shapes import unreadable
+
+
+def flow_violations(move: Move) -> Iterator[str]:
+    """Yield every violation in a move whose plan lists all items."""
+    saga = move.saga
+    yield from _sleeping(move)
+    for step in saga.plan.steps:
+        action = saga.intent(step.name, ACTION)
+        if action is not None and (
+            step.has_flow or step.best_effort or isinstance(step.form, PollPlan) or action.bypassed
+        ):
+            yield from _outcome(move, step, action)
+            yield from _wait(move, step, action)
+            if isinstance(step.form, SleepPlan):
+                yield from _sleep(move, step, action)
+            elif step.planned_delay_us:
+                yield from _timer(move, step, action, IntentState.TIMED_OUT)
+            if isinstance(step.form, ForEachPlan):
+                yield from _items(move, step, action)
+        elif step.form == UNDO_ONLY and saga.state is not SagaState.RUNNING:
+            yield f"S4: the undo-only step {step.name} was never recorded"
+
+
+def _outcome(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    runs = step.when is None or (step.when is not unreadable and step.when(move.saga.payloads))
+    if (runs or step.when is unreadable) and action.state is IntentState.SKIPPED:
+        yield f"S3: {step.name} was skipped although its condition is not false"
+    if not runs and any(declared_name(call.step) == step.name for call in move.calls):
+        yield f"S4: {step.name} is called although its condition is false"
+    if action.state is IntentState.TIMED_OUT and not getattr(step.form, "continues_on_timeout", False):
+        yield f"S3: the saga continues without the signal of {step.name}"
+    if action.state is IntentState.FAILED and not step.best_effort:
+        yield f"S3: the saga continues without {step.name}"
+    blocking = {letter.reason for letter in move.saga.dead_letters if letter.step == step.name}
+    blocking -= {DeadLetterReason.TERMINATED, DeadLetterReason.ABORT_TOO_LATE}
+    if step.best_effort and (blocking or action.state is IntentState.REJECTED):
+        yield f"L1: the best-effort step {step.name} stopped the saga"
+    if isinstance(step.form, PollPlan) and action.state is IntentState.SUCCEEDED and action.response != b"done":
+        yield f"S3: {step.name} succeeded before its operation finished"
+
+
+def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    if action.state in (IntentState.WAITING, IntentState.QUEUED) and move.saga.state is not SagaState.RUNNING:
+        yield f"L1: {step.name} is {action.state} in a saga that is {move.saga.state}"
+    if not isinstance(step.form, SignalPlan) or action.state is IntentState.RESOLVED:
+        return
+    before = move.before.intent(step.name, ACTION)
+    if before is not None and before.response not in (None, action.response):
+        yield f"S11: the signal of {step.name} was replaced"
+    if before is not None and before.state is IntentState.WAITING and before.response != action.response:
+        timeout_ends_step = (
+            step.form.continues_on_timeout or step.best_effort or not move.before.point_of_no_return_passed
+        )
+        if timeout_ends_step and before.next_attempt_time <= move.cause.at.now:
+            yield f"S12: {step.name} accepted a signal after its timeout"
+    if action.state is IntentState.SUCCEEDED:
+        if action.response != b"yes" or not move.saga.steps_done.issuperset(step.after):
+            yield f"S3: {step.name} succeeded without an approving signal, or before its dependencies"
+    elif action.response == b"yes" and action.state in (IntentState.REJECTED, IntentState.FAILED):
+        yield f"S11: {step.name} timed out although its signal was accepted"
+    if action.next_attempt_time is not None and move.saga.due_time > max(action.next_attempt_time, move.cause.at.now):
+        yield f"L1: the saga sleeps past the timeout of {step.name}"
+
+
+def _sleep(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    yield from _timer(move, step, action, IntentState.SUCCEEDED)
+    if isinstance(move.cause, Signal) and move.cause.step == step.name:
+        yield f"S11: the sleep {step.name} accepted a signal"
+    if action.next_attempt_time is not None and move.saga.due_time > max(action.next_attempt_time, move.cause.at.now):
+        yield f"L1: the saga is not due when the sleep {step.name} ends"
+
+
+def _timer(move: Move, step: StepPlan, action: Intent, expired: IntentState) -> Iterator[str]:
+    """A timer runs once and for its whole time, and its end is no failure."""
+    before, now, delay_us = move.before.intent(step.name, ACTION), move.cause.at.now, step.planned_delay_us
+    end_time = None if before is None else before.next_attempt_time
+    expires = action.state is expired and (before is None or before.state is not expired)
+    if expires and (end_time is None or now < end_time or action.response is not None):
+        yield f"S3: the timer of {step.name} ended early, or despite a signal"
+    runs = action.state is IntentState.WAITING and not isinstance(move.cause, Command)
+    if runs and action.next_attempt_time != min(now + delay_us, now + delay_us if end_time is None else end_time):
+        yield f"S12: the timer of {step.name} was restarted or shortened"
+    is_failed = action.state in (IntentState.REJECTED, IntentState.FAILED)
+    opened = list(move.saga.dead_letters)[len(move.before.dead_letters) :]  # a resolution replaces a rejected signal
+    reasons = {letter.reason for letter in opened if letter.step == step.name}
+    if action.response != b"no" and (is_failed or reasons - {DeadLetterReason.TERMINATED}):
+        yield f"L1: the timer of {step.name} failed its step"
+
+
+def _sleeping(move: Move) -> Iterator[str]:
+    """A saga counts as sleeping, and so not as stalled, exactly while every step that is under way is a sleep."""
+    saga = move.saga
+    if not (saga.plan.sleeps and move.decision.changed) or isinstance(move.cause, Command):
+        return
+    active = [each for each in saga.intents if each.state not in STEP_DONE | {IntentState.QUEUED}]
+    is_calm = saga.state is SagaState.RUNNING and not saga.attention_required
+    only_sleeps = is_calm and active and all(each.step in saga.plan.sleeps for each in active)
+    expected = min(each.next_attempt_time for each in active) if only_sleeps else None
+    if saga.sleep_end_time != expected and move.cause.at.now >= saga.created_time:
+        yield f"L1: the saga claims to sleep until {saga.sleep_end_time} instead of {expected}"
+
+
+def _items(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    calls = [intent for intent in move.saga.intents if intent.step.startswith(f"{step.name}.")]
+    done = sum(call.direction is ACTION and call.state in STEP_DONE for call in calls)
+    if action.state is IntentState.SUCCEEDED and done != step.form.count(move.saga.payloads):
+        yield f"S3: {step.name} succeeded before all its items"
+    if step.best_effort:
+        yield from _best_effort_items(move, step, calls)
+    # An operator's retries and calls that cannot be sent may exceed the limit. A new call may not.
+    is_new = any(
+        call.in_flight and move.before.intent(*call.key) is None for call in calls if call.direction != "LOOKUP"
+    )
+    if is_new and sum(call.in_flight and not call.unsent_us for call in calls) > step.form.concurrency:
+        yield f"L2: {step.name} exceeds its concurrency"
+
+
+def _best_effort_items(move: Move, step: StepPlan, calls: list[Intent]) -> Iterator[str]:
+    failed = [call for call in calls if call.state is IntentState.FAILED]
+    budget_us = step.form.item.action.retry.total_timeout_us
+    if any("not sent" in call.last_error for call in failed) and sum(call.attempt > 0 for call in failed) < 2:
+        yield f"S3: items of {step.name} were given up without an outage"
+    unsent = [call for call in failed if call.unsent_us >= budget_us]
+    is_new = any(move.before.intent(*call.key) is None for call in calls if call.in_flight)
+    if is_new and len(unsent) >= max(2, step.form.concurrency) and len(unsent) == sum(not c.in_flight for c in calls):
+        yield f"L2: {step.name} starts another item although its participant is down"

@@ -1,0 +1,157 @@
+"""Inputs other than answers: timers, crashes, aborts and operator commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.commands import (
+    Command,
+    RequestLookup,
+    ResolveDeadLetter,
+    RetryDeadLetter,
+    RunNow,
+    Signal,
+    Terminate,
+)
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.events import (
+    Adopted,
+    AttemptEnded,
+    BindingFailed,
+    DriverFailed,
+    Event,
+    EventContext,
+    Woken,
+)
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
+from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
+from tests.verification.model.explore.canonical import NODE
+from tests.verification.model.explore.shapes import FAR_US, GRACE_US, TICK_US
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from amends_coordinator.core.model.decision import Decision
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from tests.verification.model.explore.shapes import Scenario
+
+ACTOR = "somebody"
+STATIC = frozenset({"shop.Shop"})
+LONG_US = 20 * TICK_US
+"""An outage longer than every retry budget and idempotency window."""
+
+
+def moment(now: int, jitter: float = 0.0, *, interrupted: bool = False) -> EventContext:
+    """Return the event context for a time."""
+    return EventContext(Instant(now), NODE, jitter, GRACE_US, interrupted, STATIC)
+
+
+NOW = moment(0)
+
+
+def answer_times(intent: Intent, scenario: Scenario) -> tuple[int, ...]:
+    """Return the times at which an in-flight call may end: after one tick, or after its key has expired."""
+    soon = max(0, intent.attempt_start_time + TICK_US)
+    return (soon, soon + LONG_US) if scenario.window or scenario.late else (soon,)
+
+
+def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
+    """Yield the possible timer, crash and driver failure events."""
+    if saga.due_time is not None and saga.due_time < FAR_US:
+        yield Woken(moment(max(0, saga.due_time)))
+        if scenario.late:
+            yield Woken(moment(max(0, saga.due_time) + LONG_US))
+    if scenario.crashes and not _is_at_rest(saga):
+        yield Adopted(NOW)
+        yield Adopted(moment(LONG_US))
+    if scenario.driver_fails and not _is_at_rest(saga):
+        yield DriverFailed(NOW, "")
+
+
+def _is_at_rest(saga: Saga) -> bool:
+    return saga.due_time is None
+
+
+def written_by_others(saga: Saga, scenario: Scenario) -> Iterator[tuple[str, Saga]]:
+    """Yield the changes made without a decision: an accepted abort and an expired deadline."""
+    if scenario.aborts and not saga.abort_requested:
+        aborted = accept_abort(saga, abort_failure("", Instant(0)))
+        if aborted is not None and aborted is not saga:
+            yield "an abort is accepted", aborted
+    if scenario.timeouts and saga.state is SagaState.RUNNING and saga.deadline_time > 0:
+        late = replace(saga, deadline_time=Instant(0), due_time=Instant(0))
+        yield "the saga's time is up", late
+
+
+def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
+    """Yield the commands that an operator may send. The core refuses some of them."""
+    if scenario.operator:
+        for letter in saga.dead_letters:
+            if letter.closed_time is not None:
+                continue
+            yield RetryDeadLetter(at=NOW, letter=letter.id)
+            if scenario.window:
+                yield RetryDeadLetter(at=NOW, letter=letter.id, forced=True)
+            if not scenario.resolves:
+                continue
+            yield RequestLookup(at=NOW, letter=letter.id)
+            for resolution in Resolution:
+                response = b"told" if resolution is Resolution.HAPPENED else None
+                yield ResolveDeadLetter(at=NOW, letter=letter.id, resolution=resolution, actor=ACTOR, response=response)
+        if scenario.resolves:
+            yield RunNow(at=NOW)
+    yield from _signals(saga, scenario)
+    if scenario.terminate:
+        yield Terminate(at=NOW, reason="")
+
+
+def _signals(saga, scenario):
+    for step in (each for each in saga.plan.steps if isinstance(each.form, SignalPlan | SleepPlan)):
+        yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no"))
+        wait = saga.intent(step.name, ACTION)
+        if scenario.timeouts and wait is not None and wait.next_attempt_time is not None:
+            yield Signal(at=moment(max(0, wait.next_attempt_time)), step=step.name, payload=b"yes")
+
+
+def with_failed_bindings(decision: Decision, event: Event, scenario: Scenario) -> Iterator[Decision]:
+    """Yield the decision, then its variants in which a new request cannot be built."""
+    yield decision
+    if not scenario.bindings:
+        return
+    for intent in decision.records.announced:
+        if intent.attempt == 1:
+            beside = tuple(other.key for other in decision.records.announced if other is not intent)
+            second = decide(decision.saga, BindingFailed(event.at, intent.step, intent.direction, "", beside))
+            yield from with_failed_bindings(decision.followed_by(second), event, scenario)
+
+
+def describe(what: Event | Command | str) -> str:
+    """Describe an event for a trace."""
+    match what:
+        case str():
+            return what
+        case AttemptEnded():
+            pause = " after a pause" if what.at.interrupted else ""
+            return f"{what.step} {what.direction.lower()}: {_describe_answer(what)}{pause}"
+        case Adopted():
+            return "a restarted node adopts the saga" + (" after a long time" if what.at.now else "")
+        case Woken():
+            return "the timer fires"
+        case RetryDeadLetter():
+            return f"an operator retries {what.letter}" + (" by force" if what.forced else "")
+        case ResolveDeadLetter():
+            return f"an operator resolves {what.letter}: {what.resolution}"
+        case RequestLookup():
+            return f"the lookup of {what.letter} runs before the resolution"
+        case _:
+            return f"{what.step} gets the signal {what.payload}" if isinstance(what, Signal) else type(what).__name__
+
+
+def _describe_answer(event: AttemptEnded) -> str:
+    answer = event.answer
+    code = f" {answer.status_code}" if answer.status_code else ""
+    return f"{answer.outcome}{code}{' and abort' if answer.abort_reason else ''}"

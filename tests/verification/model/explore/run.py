@@ -1,0 +1,73 @@
+"""Explore every scenario in parallel, then take random walks through mixed sagas (`make explore`)."""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import os
+import resource
+import sys
+import time
+from functools import partial
+
+from tests.verification.model.explore.client_driven import CLIENT_SCENARIOS, ClientScenario, explore_client
+from tests.verification.model.explore.explorer import Findings, explore
+from tests.verification.model.explore.restored_clients import RESTORED_SCENARIOS, RestoredScenario, explore_restored
+from tests.verification.model.explore.scenarios import EVERYTHING
+from tests.verification.model.explore.shapes import Scenario
+from tests.verification.model.explore.walks import random_walks
+
+MIB = 1024
+WALKS = 60
+"""Random walks per mixed saga."""
+
+
+def main() -> int:
+    """Return 0 if no promise was violated."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="worker count (default: cores)")
+    parser.add_argument("--only", default="", help="only scenarios whose description contains this text")
+    parser.add_argument("--most-states", dest="max_states", type=int, default=4_000_000, help="limit per scenario")
+    parser.add_argument("--mixed", type=int, default=100, help="how many mixed sagas (default: 100; none with --only)")
+    arguments = parser.parse_args()
+    explored = partial(_explored, max_states=arguments.max_states)
+    chosen: list[Scenario | ClientScenario | int] = [
+        scenario
+        for scenario in (*EVERYTHING, *CLIENT_SCENARIOS, *RESTORED_SCENARIOS)
+        if arguments.only in str(scenario)
+    ]
+    chosen += [] if arguments.only else range(arguments.mixed)
+    states = violations = 0
+    begin = time.monotonic()
+    with multiprocessing.get_context("spawn").Pool(arguments.processes, maxtasksperchild=8) as pool:
+        for done, (scenario, findings, peak_mib) in enumerate(pool.imap_unordered(explored, chosen), start=1):
+            states += findings.states
+            violations += len(findings.broken)
+            took = time.monotonic() - begin
+            print_line(
+                f"{done}/{len(chosen)} {took:.0f}s {scenario}: states={findings.states} sagas={findings.sagas}"
+                f" decisions={findings.decisions} peak_mib={peak_mib}"
+            )
+            for trace in findings.broken:
+                print_line(f"VIOLATION in {scenario}\n{trace}\n")
+    print_line(f"explore: states={states} violations={violations}")
+    return 1 if violations or not chosen else 0
+
+
+def print_line(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
+    sys.stdout.flush()
+
+
+def _explored(chosen: Scenario | ClientScenario | int, *, max_states: int) -> tuple[str, Findings, int]:
+    """Run a scenario or a seed's walks. Return its description, the findings and the peak memory in MiB."""
+    if isinstance(chosen, int):
+        scenario, findings = random_walks(chosen, walks=WALKS)
+        description = f"mixed {chosen}: {scenario}"
+    elif isinstance(chosen, RestoredScenario):
+        findings, description = explore_restored(chosen), str(chosen)
+    elif isinstance(chosen, ClientScenario):
+        findings, description = explore_client(chosen), str(chosen)
+    else:
+        findings, description = explore(chosen, max_states=max_states), str(chosen)
+    return description, findings, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // MIB

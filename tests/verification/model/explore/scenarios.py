@@ -1,0 +1,274 @@
+"""The scenarios to explore. `make explore` runs all of them and the test suite runs a slice."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import fields, replace
+from itertools import product
+
+from amends_coordinator.core.model.states import FailurePolicy, Guarantee
+from tests.support.combinations import covering
+from tests.verification.model.explore.shapes import Scenario
+
+KINDS_ALONE = ("C", "P", "R", "O")
+REMEMBERING = (Guarantee.BARRIER, Guarantee.KEY)
+PLAIN = Scenario(shape="", outages=False)
+
+
+def _alone() -> list[Scenario]:
+    """One step, with every option and operator command."""
+    found: list[Scenario] = []
+    for shape, guarantee in product(KINDS_ALONE, Guarantee):
+        operator = replace(PLAIN, shape=shape, guarantee=guarantee, operator=True)
+        found += [
+            replace(operator, outages=True, wiring=True, timeouts=False),
+            replace(operator, terminate=True, bindings=True, driver_fails=True, aborts=False),
+            replace(operator, rounds=2, refusals=2),
+            replace(operator, lookup=False, soft_aborts=True, terminate=True),
+            replace(operator, lookup=False, needs_response=True, park=True, follow_up=True, terminate=True),
+            replace(operator, settle=True, outages=True),
+            replace(operator, at_most_once=True, copies=True),
+            replace(operator, already_done=True, soft_aborts=True),
+        ]
+        if guarantee is not Guarantee.BARRIER:  # a step that is looked up elsewhere never has a barrier
+            found.append(replace(operator, elsewhere=True))
+        if guarantee is not Guarantee.NONE:  # without a guarantee there is no key to expire
+            found += [
+                replace(operator, window=True, timeouts=False, crashes=False),
+                replace(operator, window=True, settle=True, aborts=False, timeouts=False),
+                replace(operator, window=True, lookup=False, outages=True, late=True, aborts=False, timeouts=False),
+            ]
+    return found
+
+
+def _chains() -> list[Scenario]:
+    """Sequential steps."""
+    found: list[Scenario] = []
+    for shape, guarantee, policy in product(("C-C", "C-P", "C-R", "P-R", "O-C", "C-O"), Guarantee, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy)
+        found += [
+            replace(plain, timeouts=False),
+            replace(plain, lookup=False, needs_response=True, operator=True, aborts=False),
+            replace(plain, outages=True, timeouts=False, crashes=False, aborts=False),
+            replace(plain, soft_aborts=True, follow_up=True, timeouts=False, crashes=False),
+        ]
+        if guarantee is not Guarantee.NONE:
+            found += [
+                replace(plain, operator=True, timeouts=False, crashes=False),
+                replace(
+                    plain, lookup=False, operator=True, terminate=True, aborts=False, timeouts=False, crashes=False
+                ),
+                replace(plain, rounds=2, refusals=2, timeouts=False, crashes=False),
+                replace(
+                    plain, operator=True, resolves=False, terminate=True, aborts=False, timeouts=False, crashes=False
+                ),
+            ]
+    for shape, guarantee, policy in product(
+        ("C-P-R", "C-C-P", "C-C-R"), (Guarantee.BARRIER, Guarantee.KEY), FailurePolicy
+    ):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy)
+        found += [
+            replace(plain, timeouts=False),
+            replace(plain, lookup=False, needs_response=True),
+            replace(plain, lookup=False, operator=True, terminate=True, crashes=False, timeouts=False, aborts=False),
+        ]
+    stopped = replace(PLAIN, shape="P-R-R", lookup=False, operator=True, terminate=True)
+    for guarantee in REMEMBERING:
+        found.append(replace(stopped, guarantee=guarantee, crashes=False, timeouts=False, aborts=False))
+    return found
+
+
+def _branches() -> list[Scenario]:
+    """Parallel steps."""
+    found: list[Scenario] = []
+    for shape, guarantee, policy in product(("(C|C)", "(C|O)", "(R|R)"), Guarantee, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy, timeouts=False)
+        found += [replace(plain, lookup=False, needs_response=True, operator=True, crashes=False)]
+        if guarantee is not Guarantee.NONE:
+            found += [
+                replace(plain, crashes=False),
+                replace(plain, lookup=False, aborts=False),
+                replace(plain, lookup=False, operator=True, crashes=False),
+                replace(plain, lookup=False, operator=True, park=True, crashes=False, aborts=False),
+                replace(plain, lookup=False, terminate=True, crashes=False, aborts=False),
+            ]
+    for shape, guarantee, policy in product(("(C|C)", "C-(C|O)", "(CC|C)"), REMEMBERING, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy, timeouts=False, crashes=False)
+        found.append(replace(plain, lookup=False, aborts=False, bindings=True))
+    plain = replace(PLAIN, shape="(C|C)", guarantee=Guarantee.KEY, lookup=False, aborts=False, timeouts=False)
+    found.append(replace(plain, window=True, rounds=2, needs_response=True))
+    for shape, guarantee in product(("(C|O)", "(R|R)"), REMEMBERING):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, lookup=False, aborts=False)
+        found.append(replace(plain, window=True, rounds=2, crashes=False, timeouts=False))
+    for shape, guarantee, policy in product(("(C|C)-P", "C-(C|C)", "(CC|C)", "P-(R|R)"), REMEMBERING, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy, timeouts=False)
+        found += [replace(plain, crashes=False), replace(plain, lookup=False, needs_response=True, aborts=False)]
+    return found
+
+
+def legal_orders(length: int) -> list[str]:
+    """Return every sequence of step kinds that registration accepts, one letter per step."""
+    orders = map("".join, product("COPR", repeat=length))
+    return [order for order in orders if re.fullmatch("[CO]*P?[RO]*", order)]
+
+
+def _arbitrary() -> list[Scenario]:
+    """Every order of up to two steps, and some of three, with participants that give any answer."""
+    base = Scenario(shape="", guarantee=Guarantee.KEY, arbitrary=True, bindings=True, aborts=False)
+    halt = replace(base, needs_response=True, policy=FailurePolicy.HALT)
+    unguarded = replace(base, lookup=False, guarantee=Guarantee.NONE)
+    barrier = replace(halt, lookup=False, guarantee=Guarantee.BARRIER)
+    return [
+        *(
+            replace(options, shape=order, rounds=2, refusals=2)
+            for order in legal_orders(1)
+            for options in (base, halt, unguarded, barrier)
+        ),
+        *(replace(options, shape=order) for order in legal_orders(2) for options in (unguarded, halt)),
+        *(replace(barrier, shape=order) for order in ("CPR", "COC", "CCP")),
+    ]
+
+
+def _environment() -> list[Scenario]:
+    """Clock faults, requests to try later, and static participants that neither declare nor keep a guarantee."""
+    clock = replace(PLAIN, clock_faults=True, rounds=2)
+    busy = replace(PLAIN, try_later=True, crashes=False, timeouts=False)
+    return [
+        replace(busy, shape="C", outages=True, operator=True),
+        replace(busy, shape="C", lookup=False, rounds=2, follow_up=True),
+        *(replace(busy, shape="C*-C-O", lookup=False, aborts=False, policy=each) for each in FailurePolicy),
+        *(replace(clock, shape=shape) for shape in (*KINDS_ALONE, "L", "W")),
+        replace(
+            clock, shape="C", guarantee=Guarantee.KEY, rounds=1, settle=True, window=True, aborts=False, timeouts=False
+        ),
+        *(replace(PLAIN, shape=shape, guarantee=Guarantee.NONE, undeclared=True, rounds=2) for shape in "CPR"),
+    ]
+
+
+def _flow() -> list[Scenario]:
+    """Conditions, fan-out, best-effort and undo-only steps, signals and polling."""
+    base = replace(PLAIN, lookup=False)
+    calm = replace(base, crashes=False, timeouts=False, aborts=False)
+    operator = replace(calm, operator=True, terminate=True)
+    small = ("U-O", "U!-C!-P!-O", "C?-W", "O-W!", "(W~|O~)", "P-W", "C0-L", "P-L~", "U-C+", "R2~")
+    small += ("C-C^", "C-P^", "P-R^-R^~")
+    return [
+        *(replace(base, shape=shape, soft_aborts=True) for shape in small),
+        *(replace(operator, shape=shape) for shape in (*small, "P-R?-R!", "P-R2", "R+", "R+~", "P-L", "C2")),
+        *(replace(calm, shape=shape, bindings=True) for shape in ("(O~W|C)", "R3~", "C2")),
+        replace(base, shape="R~", guarantee=Guarantee.KEY, lookup=True, already_done=True, outages=True, wiring=True),
+        replace(base, shape="L", rounds=2, outages=True),
+        *(replace(calm, shape="U-C2-P", policy=policy, aborts=True) for policy in FailurePolicy),
+        *(replace(calm, shape="C2", guarantee=each, lookup=True, crashes=True, aborts=True) for each in REMEMBERING),
+        *(replace(calm, shape=shape, outages=True) for shape in ("C2-O", "O3~/", "C-C2-O", "C*-C-C-O", "U-C-C-O")),
+        replace(calm, shape="C3-O"),
+        replace(base, shape="U-(C?|W)-P-R~"),
+        *(
+            replace(base, shape=shape, guarantee=each, lookup=True, declines=True, rounds=2)
+            for shape in ("C", "P", "R~")
+            for each in REMEMBERING
+        ),
+        replace(base, shape="L", declines=True, attempts=2, rounds=3),
+        *(
+            replace(base, shape=shape, guarantee=Guarantee.KEY, attempts=2, rounds=3, refusals=2, operator=True)
+            for shape in ("C", "P")
+        ),
+    ]
+
+
+def _timers() -> list[Scenario]:
+    """Sleeps, and waits that continue on their timeout."""
+    base = replace(PLAIN, lookup=False)
+    calm = replace(base, crashes=False, timeouts=False, aborts=False)
+    shapes = ("S", "T", "T~", "S!-S?", "C-S", "S-P", "P-S", "P-T", "(S|C)", "(S|T)", "S-W")
+    return [
+        *(replace(base, shape=shape, soft_aborts=True) for shape in shapes),
+        *(replace(calm, shape=shape, operator=True, terminate=True) for shape in (*shapes, "P-(S|R)", "P-S-R")),
+        *(replace(base, shape=shape, clock_faults=True, late=True) for shape in ("S", "P-S", "T")),
+        *(replace(calm, shape=shape, restores=True) for shape in ("S", "T", "P-S")),
+        replace(base, shape="C-T-P-S-R"),
+    ]
+
+
+def _barriers() -> list[Scenario]:
+    """Rejections that a barrier stores as responses, and barriers without a row for an action that happened."""
+    found: list[Scenario] = []
+    for released, lookup in product((False, True), repeat=2):
+        base = replace(PLAIN, shape="C", released=released, lookup=lookup, timeouts=False)
+        declines, added = replace(base, declines=True), replace(base, redeploys=True, guarantee=Guarantee.KEY)
+        found += [
+            replace(declines, operator=True, terminate=True, bindings=True, crashes=False),
+            replace(declines, outages=True),
+            replace(declines, at_most_once=True, copies=True, soft_aborts=True),
+            replace(declines, shape="R", operator=True, refusals=2),
+            replace(declines, shape="(C|C)", crashes=False),
+            replace(declines, shape="C2", crashes=False),
+            replace(added, rounds=2),
+            replace(added, operator=True, crashes=False),
+            replace(added, shape="P", rounds=2),
+            replace(added, unannounced=True, rounds=2, crashes=False),
+            replace(added, unannounced=True, rounds=2, crashes=False, needs_response=True),
+            replace(added, unannounced=True, crashes=False),
+            replace(base, redeploys=True, operator=True),
+        ]
+    for shape, lookup in product(("C", "P"), (False, True)):
+        rolls = replace(PLAIN, shape=shape, lookup=lookup, rolls=True, timeouts=False)
+        rounds = 1 if lookup and shape == "C" else 2
+        found += [replace(rolls, rounds=rounds), replace(rolls, operator=True, crashes=False)]
+    found.append(replace(PLAIN, shape="C", lookup=False, rolls=True, released=True, timeouts=False))
+    return [*found, replace(PLAIN, shape="R", rolls=True, timeouts=False)]
+
+
+def _restores() -> list[Scenario]:
+    """Every pair of a backup and a later state. Their number is the square of the usual one, so the sagas are small."""
+    calm = replace(PLAIN, lookup=False, restores=True, crashes=False, timeouts=False, aborts=False)
+    return [
+        *(replace(calm, shape="C", guarantee=each, aborts=True) for each in Guarantee),
+        *(replace(calm, shape=shape) for shape in ("P", "L", "W", "C-P", "C2")),
+        replace(calm, shape="P", terminate=True),
+        replace(calm, shape="C", operator=True, terminate=True),
+        replace(calm, shape="W-C", terminate=True),
+        replace(calm, shape="C", guarantee=Guarantee.KEY, at_most_once=True, operator=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.NONE, outages=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.NONE, outages=True, undeclared=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.KEY, outages=True, window=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.KEY, follow_up=True),
+        replace(calm, shape="O", guarantee=Guarantee.NONE, follow_up=True, outages=True),
+        replace(calm, shape="C", guarantee=Guarantee.KEY, window=True, aborts=True),
+        replace(calm, shape="O", guarantee=Guarantee.NONE, follow_up=True, operator=True),
+        replace(calm, shape="U-O", operator=True, terminate=True),
+    ]
+
+
+TIMERS = tuple(_timers())
+FLOW, BARRIERS = (*_flow(), *TIMERS), tuple(_barriers())
+EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
+
+
+def _is_in_the_slice(scenario: Scenario) -> bool:
+    """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
+    if scenario in FLOW:
+        return scenario.shape.count("-") < 2 and not re.search(r"C[23]|P-R2|S\|R", scenario.shape)
+    if scenario in BARRIERS:
+        return scenario.shape in KINDS_ALONE and not scenario.lookup
+    if scenario.restores:
+        return scenario.shape in ("P", "W")
+    if scenario.arbitrary or scenario.undeclared or scenario.clock_faults or scenario.try_later:
+        return True
+    if scenario.shape in KINDS_ALONE:
+        return scenario.guarantee is Guarantee.BARRIER or (scenario.elsewhere and scenario.guarantee is Guarantee.KEY)
+    if scenario.bindings and scenario.shape == "(C|C)":
+        return True
+    return scenario.shape in ("C-P", "P-R") or (scenario.shape == "(R|R)" and scenario.guarantee is Guarantee.KEY)
+
+
+SLICE = tuple(scenario for scenario in EVERYTHING if _is_in_the_slice(scenario))
+
+
+def _features(scenario: Scenario) -> list[tuple[str, object]]:
+    """Return each option's value, each step with its modifiers, and whether steps run in sequence or in parallel."""
+    options = [(each.name, getattr(scenario, each.name)) for each in fields(scenario) if each.name != "shape"]
+    return [*options, *(("shape", part) for part in re.findall(r"[A-Z][^A-Z()|-]*|[|-]", scenario.shape))]
+
+
+SAMPLE = tuple(covering(SLICE, _features))

@@ -1,0 +1,41 @@
+"""Simulates three nodes under crashes, pauses, lost commit replies and clock steps."""
+# ruff: noqa: T201 - this is a command line program
+
+import argparse
+import sys
+from collections import Counter
+
+from tests.verification.model.simulation.simulation import simulate
+
+
+def main(arguments=None) -> int:
+    parser = argparse.ArgumentParser(prog="make simulate", description=__doc__)
+    parser.add_argument("--seeds", type=int, default=100, help="how many seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--trace", action="store_true", help="print every fault, write and call")
+    parser.add_argument("--no-fencing", action="store_true", help="plant a bug: fenced nodes can write")
+    options = parser.parse_args(arguments)
+    if options.seeds < 1:
+        parser.error("--seeds must be at least 1")
+    violations, unfinished, counts = 0, 0, Counter()
+    for seed in range(options.first, options.first + options.seeds):
+        replay = f'replay: make simulate SEEDS=1 ARGS="--first {seed} --trace{" --no-fencing" * options.no_fencing}"'
+        try:
+            report = simulate(seed, fencing=not options.no_fencing)
+        except Exception as error:
+            error.add_note(replay)
+            raise
+        if options.trace:
+            print(*report.trace, sep="\n")
+        if problems := report.violations + [f"L1: {saga_id} did not end" for saga_id in report.unfinished]:
+            print(f"seed {seed}:", *problems, replay, sep="\n  ", flush=True)
+        violations += len(report.violations)
+        unfinished += len(report.unfinished)
+        counts.update(report.counts)
+    print("events:", *(f"{kind}={count}" for kind, count in sorted(counts.items())))
+    print(f"simulate: seeds={options.seeds} violations={violations} unfinished={unfinished}")
+    return int(bool(violations or unfinished))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,131 @@
+"""A real engine in a simulated process, with simulated connections to the database and the participant."""
+
+import asyncio
+import inspect
+from contextlib import suppress
+from functools import partial
+
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.engine.cluster.clock import LedgerClock
+from amends_coordinator.engine.engine import Engine
+from amends_coordinator.engine.settings import EngineSettings
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.rehearsal import RehearsedIds
+from tests.support.engine.rig import Directory, Telemetry
+from tests.verification.model.simulation.scheduler import Process
+from tests.verification.model.simulation.workload import Workload
+
+MEMORY_LIMITS = ({"max_running_sagas": 6}, {"max_running_bytes": 16_000}, {})
+LEASE_S = 6.0
+
+
+class UnfencedLedger(MemoryLedger):
+    """A planted bug: the ledger accepts writes from fenced nodes."""
+
+    async def _writing(self):
+        await self._reading()
+        return self._opened()
+
+
+class RemoteLedger:
+    """Adds latency, outages and lost replies to every operation of an in-memory ledger."""
+
+    def __init__(self, world, node):
+        self._world, self._node = world, node
+        self._ledger = (MemoryLedger if world.fencing else UnfencedLedger)(world.store)
+
+    def __getattr__(self, name):
+        found = getattr(self._ledger, name)
+        return partial(self._send, found) if inspect.iscoroutinefunction(found) else found
+
+    async def _send(self, operation, *args, **kwargs):
+        world, node, name = self._world, self._node, operation.__name__
+        while True:
+            await asyncio.sleep(world.random.expovariate(50))
+            if world.time() < max(world.outage_until_s, node.partitioned_until_s):
+                raise LedgerUnavailableError("the database is unreachable")
+            result = await operation(*args, **kwargs)
+            if name in ("start", "append", "append_command"):
+                world.check_write(node.id, args[0].saga.id)
+            elif name == "fence" and result:
+                suspect = args[0].node_id
+                world.record("fence", f"{node.id} fenced {suspect}")
+                world.require(suspect in world.disturbed_nodes, f"healthy node {suspect} was fenced")
+            await asyncio.sleep(world.random.expovariate(50))
+            if name in ("open", "close") or not world.chance(0.03):
+                return result
+            world.record("lost_reply", f"{node.id} {name}")
+            if world.chance(0.5):  # The SQL writer resends until its retry timeout.
+                raise LedgerUnavailableError("the reply was lost")
+
+
+class Node(Process):
+    """One incarnation. It is also its engine's local clock and its `Participants` port."""
+
+    def __init__(self, world, node_id):
+        super().__init__()
+        self.id, self._world = node_id, world
+        self.serving = False
+        self.exited = asyncio.Event()
+        self.partitioned_until_s = 0.0
+        self.clock_offset_s = world.random.uniform(-7_200, 7_200)
+        self.elapsed_s, self.fraction = world.time, world.random.random
+        self.ledger, self.telemetry = RemoteLedger(world, self), Telemetry()
+        self.engine = Engine(
+            ledger=self.ledger,
+            participants=self,
+            directory=Directory(),
+            clock=LedgerClock(self),
+            ids=RehearsedIds(node_id),
+            telemetry=self.telemetry,
+            catalog=Workload().catalog,
+            settings=EngineSettings(lease_ttl_s=LEASE_S, **world.random.choice(MEMORY_LIMITS)),
+            node=node_id,
+        )
+        self._running = self.spawn(self._run())
+
+    def now(self):
+        return self._world.instant(self.clock_offset_s)
+
+    async def call(self, request):
+        self._world.check_call(self.id, request)
+        reply = self._world.network.spawn(self._world.deliver(request))
+        await asyncio.wait([reply], timeout=request.timeout_us / 1e6)
+        return (
+            reply.result() if reply.done() else AttemptResult(outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED")
+        )
+
+    def withdraw(self, key):
+        """No call waits for a slot here."""
+
+    def exit(self):
+        """End the process at once, as SIGKILL does."""
+        self._world.disturbed_nodes.add(self.id)
+        self.serving, self.paused = False, True
+        self.exited.set()
+
+    def drain(self):
+        """Stop gracefully, as on SIGTERM."""
+        self.serving = False
+        self._running.cancel()
+        self.spawn(self._stop(grace_s=2))
+
+    async def _run(self):
+        try:
+            await self.engine.open()
+            self.serving = True
+            await self.engine.run()
+        except (LedgerUnavailableError, NodeFencedError) as error:
+            self._world.record("restart", f"{self.id}: {error}")
+        except Exception as error:  # noqa: BLE001 - reported as a violation
+            self._world.require(False, f"node {self.id} failed: {error!r}")
+        self.serving = False
+        await self._stop(grace_s=0)
+
+    async def _stop(self, grace_s):
+        await self.engine.stop(grace_s)
+        with suppress(LedgerError):
+            await self.ledger.close()
+        self.exit()

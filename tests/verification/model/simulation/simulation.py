@@ -1,0 +1,203 @@
+"""Runs one seed: sagas and faults at random times, then a quiet period in which every saga must end."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.guards import has_outcome
+from amends_coordinator.core.model.client import AddStep, Commit
+from amends_coordinator.core.model.states import Direction, IntentState, SagaState
+from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest, StoppingError
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
+from tests.verification.model.simulation.node import LEASE_S, Node
+from tests.verification.model.simulation.scheduler import ProcessLoop
+from tests.verification.model.simulation.workload import Workload
+from tests.verification.model.simulation.world import LATEST_REQUEST_S, World
+
+NODES, SAGAS, FAULT_COUNT = 3, 20, 8
+FAULTY_S, RECOVERY_S = 30, 120
+TIMED_FAULTS = ("pause", "partition", "outage")
+FAULTS = (*TIMED_FAULTS, "crash", "drain", "node_clock_step", "database_clock_step")
+IDLE_TIMEOUT_US = 30_000_000
+STEPS = ("a", "b", "c", "d")
+OPERATOR = Actor(actor="simulation", claimed_actor="", reason="")
+
+
+@dataclass(frozen=True)
+class Report:
+    violations: list[str]
+    unfinished: list[str]
+    counts: dict[str, int]
+    trace: list[str]
+
+
+def simulate(seed: int, *, fencing: bool = True) -> Report:
+    async def main():
+        return await Simulation(World(seed, fencing=fencing)).run()
+
+    with asyncio.Runner(loop_factory=ProcessLoop) as runner:
+        return runner.run(main())
+
+
+class Simulation:
+    def __init__(self, world):
+        self.world, self.random = world, world.random
+        self.nodes = []
+        world.store.definitions.update(Workload().definitions)
+
+    async def run(self) -> Report:
+        world, spawn = self.world, self.world.network.spawn
+        supervisors = [spawn(self._keep_running(f"n{index}")) for index in range(NODES)]
+        clients = {f"s{index}": spawn(self._client(f"s{index}")) for index in range(SAGAS)}
+        try:
+            await asyncio.gather(asyncio.sleep(FAULTY_S), *(self._inject() for _ in range(FAULT_COUNT)))
+            world.faulty = False
+            await asyncio.wait(clients.values(), timeout=RECOVERY_S)
+            self._check_nodes()
+            for supervisor in supervisors:
+                supervisor.cancel()
+            for node in self.nodes:
+                node.exit()
+            await asyncio.sleep(LATEST_REQUEST_S)  # Delayed requests still reach the participant.
+            unfinished = [saga_id for saga_id, client in clients.items() if not client.done()]
+            for saga_id, client in clients.items():
+                if client.done():
+                    self._audit(saga_id, client)
+            return Report(world.violations[:], unfinished, dict(world.counts), world.trace[:])
+        finally:
+            await self._shut_down()
+
+    async def _keep_running(self, name):
+        while True:
+            node = Node(self.world, f"{name}.{len(self.nodes)}")
+            self.nodes.append(node)
+            await node.exited.wait()
+            await asyncio.sleep(self.random.uniform(0.5, LEASE_S))
+
+    async def _inject(self):
+        world, kind = self.world, self.random.choice(FAULTS)
+        await asyncio.sleep(self.random.uniform(0, FAULTY_S))
+        node, duration_s = await self._pick_node(), self.random.uniform(0, 2.5 * LEASE_S)
+        world.record(kind, f"node={node.id} duration={duration_s:.1f}" if kind in TIMED_FAULTS else node.id)
+        match kind:
+            case "crash":
+                node.exit()
+            case "drain":
+                node.drain()
+            case "pause":
+                world.disturbed_nodes.add(node.id)
+                node.paused = True
+                await asyncio.sleep(duration_s)
+                if not node.exited.is_set():
+                    node.resume()
+            case "partition":
+                world.disturbed_nodes.add(node.id)
+                node.partitioned_until_s = world.time() + duration_s
+            case "outage":
+                world.outage_until_s = world.time() + duration_s
+            case "node_clock_step":
+                node.clock_offset_s += self.random.uniform(-7_200, 7_200)
+            case "database_clock_step":
+                world.clock_offset_s += self.random.uniform(-30, 60)
+
+    async def _pick_node(self):
+        while not (serving := [node for node in self.nodes if node.serving]):  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.5)
+        return self.random.choice(serving)
+
+    async def _request(self, send):
+        """Send a request to random nodes until one replies. A paused node still handles it when it resumes."""
+
+        async def handle(node):
+            with suppress(LedgerUnavailableError, NodeFencedError, SagaBusyError, StoppingError):
+                return [await send(node.engine)]
+
+        while True:
+            node = await self._pick_node()
+            reply = node.spawn(handle(node))
+            await asyncio.wait([reply], timeout=4)
+            if reply.done() and not reply.cancelled() and reply.result():
+                return reply.result()[0]
+            await asyncio.sleep(0.5)
+
+    async def _client(self, saga_id):
+        """Run one saga, and return the state that it must reach and the state that the client saw."""
+        await asyncio.sleep(self.random.uniform(0, FAULTY_S))
+        rolls_back = self.random.random() < 0.25
+        if rolls_back:
+            self.world.refused.add((saga_id, self.random.choice("abc")))
+        if self.random.random() < 0.4:
+            rolls_back |= not await self._drive(saga_id)
+        else:
+            start = StartRequest(saga_id=saga_id, definition=self.random.choice(Workload().declared), input=b"")
+            await self._request(lambda engine: engine.start(start))
+        if self.random.random() < 0.25:
+            await asyncio.sleep(self.random.uniform(0, 2))
+            with suppress(CommandRefusedError):
+                await self._request(lambda engine: engine.commands.abort(saga_id, OPERATOR))
+                self.world.record("abort", saga_id)
+                rolls_back = True
+        while True:
+            found = await self._request(lambda engine: engine.wait(saga_id, timeout_s=0.5))
+            if found.saga.state.ended:
+                return SagaState.COMPENSATED if rolls_back else SagaState.COMMITTED, found.saga.state
+            await asyncio.sleep(3)
+
+    async def _drive(self, saga_id):
+        """Drive a saga with each request at a random node, and return whether the client committed it."""
+
+        def execute(step, engine):
+            return engine.clients.submit_and_wait(saga_id, AddStep(1, step), until=partial(is_done, step), timeout_s=2)
+
+        def is_done(step, saga):
+            return saga.failure is not None or has_outcome(saga.intent(step.name, Direction.ACTION))
+
+        start = StartRequest(saga_id=saga_id, definition=Workload().header, input=b"")
+        opened = await self._request(
+            lambda engine: engine.clients.open(start, token="t", idle_timeout_us=IDLE_TIMEOUT_US)
+        )
+        saga = opened.saga
+        for step in Workload().calls:
+            while not is_done(step, saga):
+                saga = (await self._request(partial(execute, step))).saga
+            if saga.intent(step.name, Direction.ACTION).state is IntentState.REJECTED:
+                await self._request(lambda engine: engine.commands.abort(saga_id, OPERATOR))
+                return False
+            if self.random.random() < 0.03:
+                self.world.record("client_crash", saga_id)
+                return False
+        await self._request(lambda engine: engine.clients.submit(saga_id, Commit(1, Workload().commit_steps)))
+        return True
+
+    def _check_nodes(self):
+        for node in self.nodes:
+            for error in node.telemetry.failures:
+                self.world.require(
+                    isinstance(error, LedgerUnavailableError), f"a driver of {node.id} failed: {error!r}"
+                )
+
+    def _audit(self, saga_id, client):
+        world = self.world
+        if client.exception():
+            world.require(False, f"the client of {saga_id} got {client.exception()!r}")
+            return
+        (expected, seen), saga = client.result(), world.store.records[saga_id].stored.saga
+        world.require(seen is saga.state, f"S11: the client saw {saga_id} {seen}, but it is {saga.state}")
+        world.require(saga.state is expected, f"S10, S12: {saga_id} is {saga.state}, not {expected}: {saga.failure}")
+        world.require(not saga.dead_letters and not saga.unproven, f"{saga_id} is unproven or has a dead letter")
+        allowed = [(1, 0)] if saga.state is SagaState.COMMITTED else [(0, 0), (1, 1)]
+        for step in STEPS:
+            done, undone = (world.effects[saga_id, step, each] for each in (Direction.ACTION, Direction.COMPENSATION))
+            world.require((done, undone) in allowed, f"S3, S4: {saga_id} is {saga.state}; {step}: {done=} {undone=}")
+
+    async def _shut_down(self):
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            for node in self.nodes:
+                node.resume()
+            await asyncio.sleep(0)
+        for node in self.nodes:  # Clients have given up on some requests, so nothing has read their errors.
+            await asyncio.gather(*node.tasks, return_exceptions=True)

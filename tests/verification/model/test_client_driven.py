@@ -1,0 +1,62 @@
+"""A slice of the exploration of client-driven sagas, and proof that it notices each missing rule."""
+
+from __future__ import annotations
+
+import pytest
+
+from amends_coordinator.core import client_driven, guards
+from amends_coordinator.core.model.states import FailurePolicy
+from tests.verification.model.explore.client_driven import ClientScenario, explore_client
+
+pytestmark = pytest.mark.model
+
+CLIENT_RULES = (
+    (guards, "is_current_driver", True, "S9"),
+    (guards, "accepts_steps", True, "S10"),
+    (guards, "has_outcome", True, "S3"),
+    (guards, "client_handles_rejection", False, "S12"),
+    (guards, "client_awaits_call", False, "S12"),
+    (guards, "report_is_usable", None, "S11"),
+    (guards, "is_retried_announcement", False, "S12"),
+    (guards, "may_repeat_effect", True, "S2"),
+    (guards, "failure_is_current", True, "S4"),
+    (guards, "is_only_attempt", True, "S4"),
+    (guards, "idle_since_handover", 0, "S12"),
+    (guards, "idle_since_handover", 10**15, "L1"),
+    (client_driven, "_open_late_report", None, "S3"),
+    (client_driven, "adopt_session", None, "S12"),
+    (client_driven, "effect_deadline", 1, "S5"),
+)
+RESUMED = {
+    "may_repeat_effect": ClientScenario("E", 1),
+    "failure_is_current": ClientScenario("E", 2, request_ids=True),
+    "is_only_attempt": ClientScenario("K", 2),
+}
+"""The scenarios of the rules that need a second driver."""
+SLICE = (
+    ClientScenario("K", 2, request_ids=True),
+    ClientScenario("E", 2, request_ids=True),
+    ClientScenario("CK", 1),
+    ClientScenario("EC", 1, FailurePolicy.HALT),
+    ClientScenario("CCC", 0),
+    ClientScenario("L", 3),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", SLICE, ids=str)
+def test_no_interleaving_breaks_a_promise(scenario):
+    """S3 to S6, S8 to S12, L1."""
+    findings = explore_client(scenario)
+    assert not findings.broken, findings.broken[0]
+    assert findings.states > 200
+
+
+@pytest.mark.parametrize(("module", "name", "result", "promise"), CLIENT_RULES, ids=[row[1] for row in CLIENT_RULES])
+def test_violation_is_found_without_a_rule(module, name, result, promise, monkeypatch):
+    def ignores_the_compensation(action, _):
+        return action.state in ("PENDING", "UNKNOWN")
+
+    monkeypatch.setattr(module, name, ignores_the_compensation if name == "report_is_usable" else lambda *_: result)
+    broken = explore_client(RESUMED.get(name, ClientScenario("KC", 1))).broken
+    assert promise in {trace.partition(":")[0] for trace in broken}

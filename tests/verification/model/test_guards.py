@@ -1,0 +1,234 @@
+"""The model checker finds a violation when any guard of the core is removed.
+
+Each public function of `core/guards.py` is replaced in turn. If a removal goes unnoticed, either the guard is useless
+or a scenario is missing.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from types import ModuleType
+
+import pytest
+from msgspec import structs
+
+from amends_coordinator.core import barrier, budget, decide, flow, forward, guards, outages, restore, settle
+from amends_coordinator.core import command_rules as operate
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.events import AttemptEnded
+from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.states import FailurePolicy, Guarantee, IntentState, Outcome, SagaState
+from tests.verification.model.explore.explorer import Explorer, explore
+from tests.verification.model.explore.shapes import Scenario
+from tests.verification.model.test_client_driven import CLIENT_RULES
+from tests.verification.model.test_restored_clients import RESTORE_RULES
+
+pytestmark = pytest.mark.model
+
+KEY, NONE = Guarantee.KEY, Guarantee.NONE
+
+
+@dataclass(frozen=True, slots=True)
+class Without:
+    """A guard, its faulty replacement, a scenario that exposes it and the violated promise."""
+
+    guard: str
+    wrong: Callable[..., object]
+    scenario: Scenario
+    promise: str
+
+
+def _always(*_: object) -> bool:
+    return True
+
+
+def _never(*_: object) -> bool:
+    return False
+
+
+def _whatever_attempt(intent: Intent | None, _: AttemptEnded) -> bool:
+    return intent is not None and intent.in_flight
+
+
+def _every_refusal(_: Intent, outcome: Outcome) -> bool:
+    return outcome in guards.REFUSALS
+
+
+def _at_once(_: StepPlan, action: Intent) -> int:
+    return action.attempt_start_time
+
+
+def _while_running(saga: Saga) -> bool:
+    return saga.state is SagaState.RUNNING
+
+
+def _not_found(_: StepPlan, __: Intent, answer: AttemptResult) -> bool:
+    return answer.status_code == "NOT_FOUND"
+
+
+def _what_succeeded(intent: Intent) -> bool:
+    return intent.state is IntentState.SUCCEEDED
+
+
+def _only_if_declared_none(step, intent, _):
+    return intent.unsettled and step.guarantee is NONE
+
+
+def _even_in_an_outage(state, answer):
+    return answer.outcome is Outcome.NOT_SENT and state is not SagaState.RUNNING
+
+
+def _charge_pauses(intent, retry, answer, at, *state):
+    return budget.charge(intent, retry, answer, structs.replace(at, interrupted=False), *state)
+
+
+def _doubt_if_running(saga, doubt=restore.with_doubt):
+    return doubt(saga) if saga.failure is None else saga
+
+
+def _has_work_due(saga):
+    return not saga.state.ended or saga.due_time is not None
+
+
+def _resume_without_correction(saga, _, at, resume=restore.resume_paused):
+    return resume(saga, at.now, at)
+
+
+CALM = Scenario(shape="C-C", outages=False, crashes=False, timeouts=False)
+ALONE = Scenario(shape="C", guarantee=KEY)
+DECLINES = Scenario(shape="C", declines=True, released=True, outages=False)
+ADDED = replace(ALONE, redeploys=True, outages=False)
+WITHOUT = (
+    Without("sleep_has_ended", _always, Scenario(shape="S"), "S3"),
+    Without("is_open", _whatever_attempt, Scenario(shape="C", rounds=2), "S2"),
+    Without("is_proof", _every_refusal, replace(ALONE, rounds=2), "S4"),
+    Without("response_is_final", _always, replace(ALONE, rounds=2, declines=True), "S4"),
+    Without("may_have_declined", _never, DECLINES, "S4"),
+    Without("is_known_to_have_happened", _never, ADDED, "S4"),
+    Without("may_undo_unrecorded", _always, replace(ADDED, guarantee=Guarantee.BARRIER), "S4"),
+    Without("row_is_in_doubt", _never, replace(ADDED, released=True), "S4"),
+    Without("row_is_in_doubt", _never, Scenario(shape="C", lookup=False, rolls=True, released=True), "S4"),
+    Without("may_gain_barrier", _never, replace(ADDED, released=True, unannounced=True), "S4"),
+    Without(
+        "unanswered_instances",
+        lambda _: (),
+        replace(ADDED, released=True, unannounced=True, lookup=True, crashes=False),
+        "S4",
+    ),
+    Without("forced_undo_is_unproven", _never, replace(ADDED, released=True, unannounced=True, rounds=2), "S4"),
+    Without("may_have_missed_barrier", _never, replace(ADDED, shape="P"), "S6"),
+    Without("seal_counts", _always, replace(ALONE, elsewhere=True), "S4"),
+    Without("may_be_rejected", _always, Scenario(shape="R"), "S6"),
+    Without("may_be_guessed", _always, Scenario(shape="P", lookup=False, guarantee=KEY), "S6"),
+    Without("may_repeat_action", _always, Scenario(shape="C", rounds=2, guarantee=NONE, at_most_once=True), "S2"),
+    Without("key_expired", _never, replace(ALONE, window=True, aborts=False, timeouts=False), "S2"),
+    Without("can_compensate", _always, Scenario(shape="C", needs_response=True), "S4"),
+    Without("settles_late", _always, replace(ALONE, settle=True), "S4"),
+    Without("settled_time", _at_once, replace(ALONE, settle=True), "S4"),
+    Without("abort_applies", _while_running, Scenario(shape="C-P"), "S6"),
+    Without(
+        "was_lost_in_restore", _never, replace(CALM, shape="C", lookup=False, at_most_once=True, restores=True), "S4"
+    ),
+    Without("soft_abort_applies", _always, Scenario(shape="C-P", soft_aborts=True), "S6"),
+    Without("no_forward_call_in_flight", _always, Scenario(shape="(C|C)"), "S5"),
+    Without("parked_blocks_older", _never, replace(CALM, policy=FailurePolicy.HALT), "S5"),
+    Without("stalled_is_skipped", _never, replace(CALM, outages=True), "L1"),
+    Without("try_later_is_charged", _never, replace(CALM, shape="C", try_later=True), "L1"),
+    Without("try_later_is_charged", _even_in_an_outage, ALONE, "L1"),
+    Without("found_nothing_to_undo", _not_found, replace(CALM, guarantee=KEY), "S4"),
+    Without("rests_on_assumption", _never, ALONE, "S4"),
+    Without("may_double", _never, Scenario(shape="C", guarantee=NONE), "S3"),
+    Without("may_double", _only_if_declared_none, Scenario(shape="C", guarantee=NONE, undeclared=True), "S3"),
+    Without("may_have_been_sent", _never, Scenario(shape="C"), "S12"),
+    Without("needs_compensation", _what_succeeded, Scenario(shape="C", lookup=False), "S4"),
+    Without("has_free_slot", _always, replace(CALM, shape="O2"), "L2"),
+    Without("letter_is_open", _always, Scenario(shape="R", operator=True), "S8"),
+    Without("may_retry_compensation", _always, replace(CALM, operator=True), "S5"),
+    Without("may_waive_compensation", _always, replace(CALM, shape="C", operator=True), "S4"),
+)
+
+
+@pytest.mark.parametrize("without", WITHOUT, ids=lambda row: row.guard)
+@pytest.mark.slow
+def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pytest.MonkeyPatch) -> None:
+    """S2, S3, S4, S5, S6, S8, S12, L1."""
+    monkeypatch.setattr(guards, without.guard, without.wrong)
+    broken = Explorer(without.scenario, max_states=60_000, wanted=without.promise).explore().broken
+    promises = {trace.partition(":")[0] for trace in broken}
+    assert without.promise in promises, "\n\n".join(broken) or "nothing was found"
+
+
+@pytest.mark.parametrize("scenario", {row.scenario: None for row in WITHOUT}, ids=str)
+@pytest.mark.slow
+def test_nothing_is_found_with_all_guards(scenario: Scenario) -> None:
+    """S1 to S6, S8, S10 to S12, L1: the control for the test above."""
+    found = explore(scenario, max_states=3_000).broken
+    assert [trace for trace in found if not trace.startswith("more than")] == []
+
+
+def _nothing(*_: object) -> None:
+    """Stand in for a removed rule."""
+
+
+STOPPED = Scenario(
+    shape="P-R-R", lookup=False, operator=True, terminate=True, crashes=False, aborts=False, timeouts=False
+)
+UNBUILT = Scenario(shape="(C|C)", lookup=False, bindings=True, crashes=False, aborts=False, timeouts=False)
+OUTAGE = replace(CALM, lookup=False, outages=True, aborts=False)
+RESTORED = replace(OUTAGE, outages=False, restores=True)
+PLANTED = (
+    (barrier, "mark_barrier_missing", lambda _, intent: intent, Scenario(shape="P", rolls=True), "S6"),
+    (restore, "with_doubt", lambda saga: saga, replace(RESTORED, shape="C", aborts=True), "S3"),
+    (restore, "with_doubt", _doubt_if_running, replace(RESTORED, shape="U-O", operator=True), "S4"),
+    (
+        restore,
+        "must_pause",
+        _has_work_due,
+        replace(RESTORED, shape="O", guarantee=NONE, follow_up=True, operator=True),
+        "S4",
+    ),
+    (restore, "resume_paused", _resume_without_correction, replace(RESTORED, shape="W"), "S12"),
+    (flow, "items_meet_an_outage", _never, replace(OUTAGE, shape="O3~/"), "L2"),
+    (outages.RollbackOutages, "covers_fan_out", _never, replace(OUTAGE, shape="C-C2-O"), "L1"),
+    (outages.RollbackOutages, "target_down", _nothing, replace(OUTAGE, shape="C*-C-C-O"), "L1"),
+    (settle, "charge", _charge_pauses, replace(ALONE, clock_faults=True), "S12"),
+    (decide, "clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
+    (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),
+    (operate, "_require_predecessors", _nothing, STOPPED, "S3"),
+    (decide, "_withdraw_attempts", _nothing, UNBUILT, "S6"),
+    (decide, "_give_up_expired", _nothing, replace(ALONE, shape="(C|C)", window=True, rounds=2), "S2"),
+)
+
+
+@pytest.mark.parametrize(("module", "name", "wrong", "scenario", "promise"), PLANTED, ids=[row[1] for row in PLANTED])
+@pytest.mark.slow
+def test_violation_is_found_without_an_ordering_rule(
+    module: ModuleType,
+    name: str,
+    wrong: Callable[..., object],
+    scenario: Scenario,
+    promise: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """S2, S3, S5, S6: covers the rules that are not a single predicate."""
+    monkeypatch.setattr(module, name, wrong)
+    broken = Explorer(scenario, max_states=60_000, wanted=promise).explore().broken
+    assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
+
+
+def test_every_guard_has_a_removal_case() -> None:
+    named = {
+        name
+        for name, value in inspect.getmembers(guards, inspect.isfunction)
+        if value.__module__ == guards.__name__ and not name.startswith("_")
+    }
+    of_clients = {name for module, name, *_ in (*CLIENT_RULES, *RESTORE_RULES) if module is guards}
+    assert {row.guard for row in WITHOUT} | of_clients == named
+
+
+def test_exactly_three_outcomes_are_refusals() -> None:
+    """S4."""
+    assert {Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT} == guards.REFUSALS

@@ -1,0 +1,79 @@
+"""The indexes that decisions keep up to date always equal those of a saga that was just loaded."""
+
+import pytest
+from msgspec.structs import replace
+
+from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
+from amends_coordinator.core.model.layered_map import LayeredMap
+from amends_coordinator.core.model.saga import IndexedIntents
+from tests.support.core.sagas import saga_of, step
+from tests.verification.model.histories import History
+
+pytestmark = pytest.mark.model
+
+
+def loaded(saga):
+    return replace(saga, intents=tuple(saga.intents), dead_letters=tuple(saga.dead_letters))
+
+
+def contents(saga):
+    view, intents = SagaView(saga), IndexedIntents.of(saga.intents)
+    index, letters = view.index, view.dead_letters
+    found = {
+        "steps": (index.created, index.done, index.settled, index.idle),
+        "items": {name: replace(items, silent=sorted(items.silent)) for name, items in index.items.items()},
+        "timers": index.timers.lists,
+        "intents": (intents.pending, intents.routes, intents.payload_bytes),
+        "letters": (letters.reasons, letters.open_count, [letters.open_for(*each.key) for each in intents]),
+    }
+    if saga.state != "RUNNING":
+        rollback = view.rollback
+        found["undo"] = (rollback.steps, rollback.items, rollback.left_count, rollback.full, rollback.calls.lists)
+        found["outages"] = (view.outages.by_targets, view.outages.silent.lists, view.outages.answered_times)
+    return found
+
+
+def check_history(seed):
+    history = History(seed)
+    before, expected = history.saga, contents(history.saga)
+    for cause, _ in history:
+        assert contents(before) == expected, f"seed {seed}: {cause} changed an earlier version"
+        before, expected = history.saga, contents(loaded(history.saga))
+        assert contents(before) == expected, f"seed {seed}: after {cause}"
+        assert list(before.pending) == [each for each in before.intents if each.state == "PENDING"]
+        assert before.attention_required == any(each.closed_time is None for each in before.dead_letters)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(6),
+        pytest.param(range(6, 30), marks=pytest.mark.slow),
+        pytest.param(range(30, 120), marks=pytest.mark.exhaustive),
+    ],
+    ids=str,
+)
+def test_index_equals_a_rebuilt_one_after_every_transition(seeds):
+    """S12: a reload changes no decision."""
+    for seed in seeds:
+        check_history(seed)
+
+
+def test_every_version_of_a_layered_map_equals_a_dict():
+    versions = [(LayeredMap(), {})]
+    for number in range(1, 400):
+        layered, plain = versions[-1 if number % 7 else number // 2]
+        changes = {number: number, number // 3: -number}
+        versions.append((layered.updated(changes), plain | changes))
+    for layered, plain in versions:
+        assert (list(layered.items()), list(layered.values())) == (list(plain.items()), list(plain.values()))
+        assert [(layered.position(key), layered.find(key)) for key in plain] == list(enumerate(plain.values()))
+        assert (len(layered), layered.find(400), 400 in layered) == (len(plain), None, False)
+
+
+def test_plan_can_hold_one_step_without_the_earlier_ones():
+    """A reader may load a single step of a long saga."""
+    late = AddedStep(name="late", role=StepRole.CALL, template=saga_of(step("step")).plan, position=7)
+    assert ClientPlan("client:saga", "0", (), 1).extended([late]).by_name["late"].name == "late"

@@ -1,0 +1,134 @@
+"""The model checker finds each planted bug and names the violated promise."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from amends_coordinator.core import decide, draft, flow, settle
+from amends_coordinator.core.draft import Draft
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.effects import CALL_OF, Effect, Finish
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import CallPlan, StepPlan
+from amends_coordinator.core.model.saga import Failure, Intent, Saga
+from amends_coordinator.core.model.states import Guarantee, Outcome, SagaState, StepKind
+from amends_coordinator.core.transitions import IntentMove
+from tests.verification.model.explore.explorer import Explorer
+from tests.verification.model.explore.shapes import Scenario
+
+pytestmark = pytest.mark.model
+
+ONE_STEP = Scenario(shape="C", guarantee=Guarantee.KEY, arbitrary=True)
+Plant = Callable[[pytest.MonkeyPatch], None]
+
+
+def guess_the_pivot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat a pivot with an unknown outcome as rejected."""
+
+    original = settle._decide_unknown
+
+    def guess(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
+        if step.kind is not StepKind.PIVOT:
+            return original(draft, step, action)
+        draft.move(structs.replace(action, unsettled=False), IntentMove.REJECT)
+        return settle.failure_of(draft, action, AttemptResult(outcome=Outcome.REJECTED))
+
+    monkeypatch.setattr(settle, "_decide_unknown", guess)
+
+
+def forget_orphans(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a crash, retry in-flight calls as if they had never been sent."""
+
+    def repeat(draft: Draft, found: Saga) -> None:
+        for intent in draft.intents:
+            if intent.in_flight:
+                closed = draft.close_attempt(intent, AttemptResult(outcome=Outcome.NOT_SENT))
+                draft.put(structs.replace(closed, next_attempt_time=draft.at.now))
+
+    monkeypatch.setattr(decide, "_settle_orphans", repeat)
+
+
+def trust_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept NOT_FOUND from a compensation even when the action succeeded."""
+    original = settle.settle_compensation
+
+    def believe(draft: Draft, step: StepPlan, intent: Intent, answer: AttemptResult) -> None:
+        if answer.status_code == "NOT_FOUND":
+            draft.move(intent, IntentMove.FOUND_NOTHING)
+        else:
+            original(draft, step, intent, answer)
+
+    monkeypatch.setattr(decide, "settle_compensation", believe)
+
+
+def call_without_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a call without recording its intent."""
+
+    def announce(self: Draft, intent: Intent, deadline_time: Instant) -> None:
+        self.effect(CALL_OF[intent.direction](intent.step, intent.attempt + 1, deadline_time))
+
+    monkeypatch.setattr(draft.Draft, "announce", announce)
+
+
+def compensate_with_an_empty_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Call a compensation without the response that it needs."""
+    monkeypatch.setattr(CallPlan, "finds_unanswered_work", property(lambda _: True))
+
+
+def drop_finish_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Emit no Finish effect for a compensated saga."""
+    original = Draft.effect
+
+    def effect(self: Draft, effect: Effect) -> None:
+        if effect != Finish(SagaState.COMPENSATED):
+            original(self, effect)
+
+    monkeypatch.setattr(Draft, "effect", effect)
+
+
+def drop_due_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Never record a due time."""
+
+    def never(draft: Draft) -> Instant | None:
+        return None
+
+    monkeypatch.setattr(decide, "_due_time", never)
+
+
+def accept_late_signals(monkeypatch):
+    """Store a signal until a driver has acted on the timeout."""
+    monkeypatch.setattr(flow, "_has_timed_out", lambda *_: False)
+
+
+def restart_timers(monkeypatch):
+    """Give a sleep its whole time again in every decision."""
+
+    def restarted(draft, action, duration_us):
+        return draft.put(action, next_attempt_time=draft.at.now + duration_us).next_attempt_time
+
+    monkeypatch.setattr(flow, "_start_timer", restarted)
+
+
+PLANTED = (
+    (guess_the_pivot, replace(ONE_STEP, shape="CP"), "S6"),
+    (forget_orphans, ONE_STEP, "S4"),
+    (trust_not_found, ONE_STEP, "S4"),
+    (call_without_record, ONE_STEP, "S1"),
+    (compensate_with_an_empty_id, replace(ONE_STEP, needs_response=True), "S4"),
+    (drop_finish_effect, ONE_STEP, "S11"),
+    (drop_due_time, ONE_STEP, "L1"),
+    (accept_late_signals, replace(ONE_STEP, shape="W"), "S12"),
+    (restart_timers, replace(ONE_STEP, shape="S"), "S12"),
+)
+
+
+@pytest.mark.parametrize(("plant", "scenario", "promise"), PLANTED, ids=[row[0].__name__ for row in PLANTED])
+def test_planted_bug_is_found(plant: Plant, scenario: Scenario, promise: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """S1, S2, S4, S5, S6, S11, L1."""
+    plant(monkeypatch)
+    broken = Explorer(scenario, wanted=promise).explore().broken
+    assert any(promise in trace.splitlines()[0] for trace in broken), "\n\n".join(broken) or "nothing was found"

@@ -1,0 +1,30 @@
+"""A slice of the exploration of restored client-driven sagas, and proof that it notices each missing rule."""
+
+import pytest
+
+from amends_coordinator.core import guards, restore
+from tests.verification.model.explore.restored_clients import RestoredScenario, explore_restored
+
+pytestmark = pytest.mark.model
+
+SCENARIO = RestoredScenario("E", 1)
+
+
+def test_no_interleaving_breaks_a_promise():
+    """S4, S12, L1."""
+    findings = explore_restored(SCENARIO)
+    assert not findings.broken, findings.broken[0]
+    assert findings.states > 50
+
+
+RESTORE_RULES = (
+    (guards, "awaits_client", "S12"),
+    (restore, "report_missing_client", "L1"),
+    (restore, "stop_awaiting_client", "L1"),
+)
+
+
+@pytest.mark.parametrize(("module", "name", "promise"), RESTORE_RULES)
+def test_violation_is_found_without_a_rule(module, name, promise, monkeypatch):
+    monkeypatch.setattr(module, name, lambda _: False)
+    assert promise in {trace.partition(":")[0] for trace in explore_restored(SCENARIO).broken}

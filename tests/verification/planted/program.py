@@ -1,0 +1,134 @@
+"""Runs the fault matrix on every correct service and planted bug, and counts what it gets right."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import multiprocessing
+import sys
+import time
+import traceback
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import partial
+from operator import itemgetter
+
+from amends.testing import FaultCase, FaultMatrix, Result
+from amends.testing.runner import prepare_process
+from tests.verification.planted.catalogue import BUGS, SUBJECTS
+from tests.verification.planted.world import WrongData
+
+REAL_FINDINGS = (f"World.check: {WrongData.__name__}:", f"World.check_all: {WrongData.__name__}:")
+"""A stalled run, a broken invariant of the coordinator, or any other exception does not count as a found bug."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The result for one correct service or bug."""
+
+    name: str
+    is_right: bool
+    summary: str
+    report: str = ""
+    cpu_s: float = 0.0
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Return 0 if the matrix finds every selected bug and passes every selected service."""
+    parser = _parser()
+    options = parser.parse_args(arguments)
+    names = [name for name in (*SUBJECTS, *BUGS) if any(fnmatchcase(name, each) for each in options.names or ["*"])]
+    if not names:
+        parser.error(f"no service or bug matches; the services are {', '.join(SUBJECTS)}")
+    right = Counter()
+    for verdict in _verdicts(names, options.seed, options.workers):
+        right[verdict.name in BUGS] += verdict.is_right
+        _print(f"{verdict.name}: {verdict.summary} ({verdict.cpu_s:.1f} s)")
+        if verdict.report and (options.reports or not verdict.is_right):
+            _print(verdict.report)
+        if not verdict.is_right:
+            _print(f'  replay  make planted ARGS="{verdict.name} --seed {options.seed}"')
+    bugs = sum(name in BUGS for name in names)
+    correct = len(names) - bugs
+    _print(f"planted: bugs={bugs} found={right[True]} correct={correct} false_alarms={correct - right[False]}")
+    return 0 if right.total() == len(names) else 1
+
+
+def judge(name: str, seed: int) -> Verdict:
+    """Run the matrices of one correct service or bug."""
+    begin_s = time.process_time()
+    subject, service_class = BUGS.get(name) or (SUBJECTS[name], SUBJECTS[name].correct)
+    try:
+        matrices = subject.matrices(partial(subject.world, service_class))
+        results = (matrix.run(case, seed=seed) for matrix, case in _varied(matrices))
+        is_right, summary, report = _find_bug(results) if name in BUGS else _find_false_alarm(results)
+    except Exception:  # noqa: BLE001 - report it and judge the others
+        is_right, summary, report = False, "COULD NOT BE RUN", traceback.format_exc()
+    return Verdict(name, is_right, summary, report, time.process_time() - begin_s)
+
+
+def _find_bug(results: Iterator[Result]) -> tuple[bool, str, str]:
+    count, report = 0, ""
+    for count, result in enumerate(results, 1):
+        if any(finding.startswith(REAL_FINDINGS) for finding in result.findings):
+            return True, f"found by case {count}, {result.case.name}", result.report()
+        if not result.consistent:
+            report = report or result.report()
+    return False, f"MISSED by {count} cases", report
+
+
+def _find_false_alarm(results: Iterator[Result]) -> tuple[bool, str, str]:
+    met = Counter()
+    for result in results:
+        if not result.consistent:
+            return False, "FALSE ALARM", result.report()
+        met[result.met] += 1
+    return met[True] > 1, f"passes {met[True]} cases, and {met[False]} more whose fault did not fire", ""
+
+
+def _varied(matrices: Sequence[FaultMatrix]) -> list[tuple[FaultMatrix, FaultCase]]:
+    """Let the families of faults, such as "reply" and "killed", take turns. A bug stops at its first failure."""
+    seen, ranked = Counter(), []
+    for matrix in matrices:
+        for case in matrix.cases():
+            family = matrix, case.fault.partition("-")[0]
+            call = family, case.name.removesuffix(case.fault)
+            seen.update((family, call))
+            ranked.append(((seen[call], seen[family]), family, matrix, case))
+    turns, ordered = Counter(), []
+    for _, family, matrix, case in sorted(ranked, key=itemgetter(0)):
+        turns[family] += 1
+        ordered.append((turns[family], matrix, case))
+    return [(matrix, case) for _, matrix, case in sorted(ordered, key=itemgetter(0))]
+
+
+def _verdicts(names: Sequence[str], seed: int, workers: int) -> Iterator[Verdict]:
+    if workers < 2:
+        _prepare_process()
+        yield from (judge(name, seed) for name in names)
+        return
+    # Fresh processes, because gRPC does not survive a fork.
+    with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), _prepare_process) as pool:
+        yield from pool.map(partial(judge, seed=seed), names)
+
+
+def _prepare_process() -> None:
+    logging.disable()
+    prepare_process()
+
+
+def _print(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="make planted", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="a service such as locks, or bugs such as 'locks.*'")
+    parser.add_argument("--reports", action="store_true", help="also print the report of each found bug")
+    parser.add_argument("--seed", type=int, default=0, help="seed of every case (default: 0)")
+    parser.add_argument("--workers", type=int, default=1, help="number of worker processes (default: 1)")
+    return parser
