@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec.structs import replace
 
-from amends._shared.payloads.rules import form_of
+from amends._shared.payloads.rules import payload_form
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import (
@@ -179,7 +179,7 @@ def _is_whole_request(template: CompiledDefinition, step: StepName, literals: by
     if template.request_template(step, ACTION).bindings:
         return False
     kind = template.schema.message(template.request_type(step, ACTION))
-    return not form_of(kind) and message_class(kind).FromString(literals).IsInitialized()
+    return not payload_form(kind) and message_class(kind).FromString(literals).IsInitialized()
 
 
 class ClientDefinition(CompiledDefinition):

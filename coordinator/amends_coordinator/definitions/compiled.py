@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError, EncodeError
 
 from amends._shared.payloads.marks import may_have_marks
-from amends._shared.payloads.rules import class_rules, form_of
+from amends._shared.payloads.rules import class_rules, payload_form
+from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
@@ -195,7 +196,7 @@ class CompiledDefinition:
         """Complete an action's response that an operator supplies, and that parses. Raises `PayloadError`."""
         kind = self.schema_of(step).message(self.response_type(step, Direction.ACTION))
         parsed = message_class(kind).FromString(value)
-        if form_of(kind):
+        if payload_form(kind):
             complete(parsed, "response", sender=Sender.PYTHON)
             value = parsed.SerializePartialToString(deterministic=True)
         self._check_answers(step, parsed, "response")
@@ -271,7 +272,7 @@ def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:
 
 def calls_of(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
     """Yield the calls that a step has."""
-    if not (step.undo_only or step.HasField("signal") or step.HasField("sleep")):
+    if form_of(step) in (Form.CALL, Form.POLL):
         yield Direction.ACTION, step.action
     if step.HasField("compensation"):
         yield Direction.COMPENSATION, step.compensation
@@ -283,7 +284,7 @@ def _call_types(
     definition: pb.SagaDefinition, schema: Schema
 ) -> Iterator[tuple[tuple[StepName, Direction], StepMessages]]:
     for step in (*definition.steps, *definition.on_compensated):
-        if step.HasField("signal"):
+        if form_of(step) is Form.SIGNAL:
             signal = schema.message(step.signal.message_type)
             yield (StepName(step.name), Direction.ACTION), StepMessages(request=signal, response=signal)
         for direction, call in calls_of(step):

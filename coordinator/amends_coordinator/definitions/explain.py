@@ -14,6 +14,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 
+from amends._shared.step_forms import Form, form_of
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core import guards
@@ -123,7 +124,7 @@ def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> I
             lookup=_call(step.lookup, schema) if step.HasField("lookup") else None,
             guarantee=planned.guarantee,
             key=_key(step, planned) if step.HasField("action") else "",
-            participant="" if step.HasField("signal") or step.HasField("sleep") else _participant(step),
+            participant="" if form_of(step) in (Form.SIGNAL, Form.SLEEP) else _participant(step),
             when_unknown=tuple(when_unknown(planned, plan)) if step.HasField("action") else (),
             flow=tuple(_flow(step, plan)),
         )
@@ -135,27 +136,35 @@ def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
     failure = "it is marked failed" if step.best_effort else failure
     if step.HasField("when"):
         yield f"only if {condition_text(step.when)}; else it is skipped, and fields that read it stay empty"
-    if step.undo_only:
-        yield "undo-only: every rollback runs its compensation"
     if step.HasField("for_each"):
         items = _origin(as_binding(step.for_each))
         yield f"once per item of {items}, {step.for_each.concurrency} at a time, for at most {MAX_ITEMS} items"
-    if step.HasField("signal"):
-        timeout = readable(step.signal.timeout.ToMicroseconds())
-        answer = " with exactly one answer" if step.signal.single_answer else ""
-        then = "the saga continues without it" if step.signal.continue_on_timeout else failure
-        yield f"waits for a {step.signal.message_type} signal{answer}; after {timeout} {then}"
-    if step.HasField("sleep"):
-        yield f"sleeps for {readable(step.sleep.ToMicroseconds())}"
-    if step.signal.HasField("rejected_if"):
-        yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
     if step.action.HasField("rejected_if"):
         yield f"rejected if {condition_text(step.action.rejected_if)}; then {failure}"
-    if step.HasField("poll"):
-        every, timeout = (readable(d.ToMicroseconds()) for d in (step.poll.interval, step.action.retry.total_timeout))
-        yield f"every {every} until {condition_text(step.poll.until)}; after {timeout} {failure}"
+    yield from _form_notes(step, failure)
     if step.best_effort:
         yield "best effort: the saga continues if it fails"
+
+
+def _form_notes(step: pb.Step, failure: str) -> Iterator[str]:
+    match form_of(step):
+        case Form.CALL:
+            pass
+        case Form.POLL:
+            every = readable(step.poll.interval.ToMicroseconds())
+            timeout = readable(step.action.retry.total_timeout.ToMicroseconds())
+            yield f"every {every} until {condition_text(step.poll.until)}; after {timeout} {failure}"
+        case Form.SIGNAL:
+            timeout = readable(step.signal.timeout.ToMicroseconds())
+            answer = " with exactly one answer" if step.signal.single_answer else ""
+            then = "the saga continues without it" if step.signal.continue_on_timeout else failure
+            yield f"waits for a {step.signal.message_type} signal{answer}; after {timeout} {then}"
+            if step.signal.HasField("rejected_if"):
+                yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
+        case Form.SLEEP:
+            yield f"sleeps for {readable(step.sleep.ToMicroseconds())}"
+        case Form.UNDO_ONLY:
+            yield "undo-only: every rollback runs its compensation"
 
 
 def condition_text(condition: pb.Condition) -> str:
@@ -329,7 +338,7 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
                 f"the saga reads {', '.join(fields)}, but no validator checks a payload that is sent as JSON;"
                 " pass the whole payload to the first step that uses it",
             )
-    polls = [step for step in resolved.steps if step.HasField("poll")]
+    polls = [step for step in resolved.steps if form_of(step) is Form.POLL]
     polled = {each.step_response.step for step in polls for each in step.action.request.bindings}
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
@@ -369,7 +378,7 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 " bind a request field or saga.action_key instead, set by_key, or use the barrier"
             ),
         )
-    unchecked_poll = step.HasField("poll") and not step.action.HasField("rejected_if")
+    unchecked_poll = form_of(step) is Form.POLL and not step.action.HasField("rejected_if")
     if unchecked_poll and schema.method(step.action.method).output_type.full_name == "google.longrunning.Operation":
         yield "action.rejected_if", "a failed operation counts as success; add rejected_if=lambda op: is_set(op.error)"
     yield from (("compensation.request", text) for text in _copied_keys(step))

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from amends._shared.step_forms import Form, form_of
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
@@ -91,24 +92,26 @@ def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
 
 
 def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema) -> StepPlan:
-    if step.undo_only:
-        plan = replace(plan, form=UNDO_ONLY)
-    elif step.HasField("poll"):
-        response, interval_us = schema.method(step.action.method).output_type, step.poll.interval.ToMicroseconds()
-        is_done, until = response_test(step.poll.until, response), condition_header(step.poll.until, response)
-        plan = replace(plan, form=PollPlan(interval_us=interval_us, is_done=is_done, until=until))
-    elif step.HasField("signal"):
-        signal, message = step.signal, schema.message(step.signal.message_type)
-        rejects = response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None
-        form = SignalPlan(
-            timeout_us=signal.timeout.ToMicroseconds(),
-            rejects=rejects,
-            single_answer=signal.single_answer,
-            continues_on_timeout=signal.continue_on_timeout,
-        )
-        plan = replace(plan, form=form)
-    elif step.HasField("sleep"):
-        plan = replace(plan, form=SleepPlan(duration_us=step.sleep.ToMicroseconds()))
+    match form_of(step):
+        case Form.CALL:
+            pass
+        case Form.POLL:
+            response, interval_us = schema.method(step.action.method).output_type, step.poll.interval.ToMicroseconds()
+            is_done, until = response_test(step.poll.until, response), condition_header(step.poll.until, response)
+            plan = replace(plan, form=PollPlan(interval_us=interval_us, is_done=is_done, until=until))
+        case Form.SIGNAL:
+            signal, message = step.signal, schema.message(step.signal.message_type)
+            form = SignalPlan(
+                timeout_us=signal.timeout.ToMicroseconds(),
+                rejects=response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None,
+                single_answer=signal.single_answer,
+                continues_on_timeout=signal.continue_on_timeout,
+            )
+            plan = replace(plan, form=form)
+        case Form.SLEEP:
+            plan = replace(plan, form=SleepPlan(duration_us=step.sleep.ToMicroseconds()))
+        case Form.UNDO_ONLY:
+            plan = replace(plan, form=UNDO_ONLY)
     if step.HasField("for_each"):
         items = flow.items(step.name)
         plan = plan.fanned_out(step.for_each.concurrency, lambda payloads: len(items(payloads)))

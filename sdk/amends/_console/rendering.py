@@ -10,9 +10,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._operator.filters import as_filter
+from amends._operator.labels import intent_state
 from amends._operator.payloads import UNPRINTABLE
 from amends._operator.summary import letter_examples
-from amends._operator.timeline import intent_state
 from amends._shared.formats import cut_middle, duration, enum_word, instant, micros, some_of
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._shared.payloads.rules import BOX, UNION, form_of, is_repeated
+from amends._shared.payloads.rules import BOX, UNION, is_repeated, payload_form
 from amends.errors import NotAValueError, UnknownFieldError
 from amends.v1 import saga_definition_pb2
 
@@ -66,7 +66,7 @@ class Source:
         message = self.shape.message
         if message is None:
             raise UnknownFieldError(f"{self} is of type {self.shape.text}: it has no field {name!r}")
-        if form_of(message) == UNION:
+        if payload_form(message) == UNION:
             raise UnknownFieldError(f"{self} is a union, so its field {name!r} may not exist: pass the whole value")
         field = find_field(message, name)
         oneof = "" if field.containing_oneof is None else field.containing_oneof.name
@@ -75,7 +75,7 @@ class Source:
 
     def unboxed(self) -> Source:
         """Return the source of a list's element as Python sees it, if protobuf needs a message around it."""
-        return self.field("value") if form_of(self.shape.message) == BOX else self
+        return self.field("value") if payload_form(self.shape.message) == BOX else self
 
     def binding(self, target: str) -> saga_definition_pb2.Binding:
         """Return the binding that copies this source into `target`."""

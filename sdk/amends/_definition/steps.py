@@ -22,6 +22,7 @@ from amends._definition.options import (
 )
 from amends._definition.payloads import message_class
 from amends._definition.references import STRING, Reference, Source, shape_of_message, source_of
+from amends._shared.step_forms import Form, form_of
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -230,7 +231,7 @@ class Step(Generic[Req, Res]):
     @property
     def is_sleep(self) -> bool:
         """Whether `Saga.sleep` added this step."""
-        return self.options.form.HasField("sleep")
+        return form_of(self.options.form) is Form.SLEEP
 
     @property
     def continues_on_timeout(self) -> bool:

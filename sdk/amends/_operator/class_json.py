@@ -22,9 +22,9 @@ from amends._shared.payloads.rules import (
     Absence,
     absence,
     field_rule,
-    form_of,
     is_repeated,
     parsed,
+    payload_form,
     value_field,
 )
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
@@ -45,7 +45,7 @@ _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
 
 def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     """Return the ProtoJSON for a value of a Python class, or raise `InvalidFieldError`."""
-    form, shape = form_of(kind), value.__class__
+    form, shape = payload_form(kind), value.__class__
     if form == UNION:
         return _union(value, kind, path)
     if form == BOX and not (shape is dict and list(value) == [BOX_KEY]):
@@ -70,7 +70,7 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
 
 def mark_nulls(value: Json, message: Json) -> None:
     """Record which fields of a parsed message its ProtoJSON gave as null or empty. All others were omitted."""
-    form = form_of(message.DESCRIPTOR)
+    form = payload_form(message.DESCRIPTOR)
     if not form:
         return
     marks, fields = PayloadMarks(), _by_key(message.DESCRIPTOR)
@@ -87,7 +87,7 @@ def mark_nulls(value: Json, message: Json) -> None:
 
 def natural_json(value: Json, message: Json) -> Json:
     """Return the JSON that `proto_json` reads as this message, given the message's ProtoJSON."""
-    form = form_of(message.DESCRIPTOR)
+    form = payload_form(message.DESCRIPTOR)
     marks = marks_of(message)
     for field in message.DESCRIPTOR.fields if form else ():
         for holder, place, inner in _inner_messages(value, field.json_name, message, field):
@@ -111,7 +111,7 @@ def _add_absent(value: Json, field: FieldDescriptor, marks: PayloadMarks | None)
 
 def _inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor) -> Iterator[tuple[Json, Json, Json]]:
     """Yield each message of a Python class in a field, after the container and the key or index of its JSON."""
-    if not (form_of(value_field(field).message_type) and has_value(message, field)):
+    if not (payload_form(value_field(field).message_type) and has_value(message, field)):
         return
     stored = getattr(message, field.name)
     if not is_repeated(field):
@@ -194,7 +194,7 @@ def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
             parsed(value, rule.value)
         except ValueError as error:
             raise InvalidFieldError(path, str(error)) from error
-    if kind is not None and form_of(kind) not in (0, UNION) and not is_repeated(field) and value is not None:
+    if kind is not None and payload_form(kind) not in (0, UNION) and not is_repeated(field) and value is not None:
         for each in kind.fields:
             keys = value.keys() & {each.name, each.json_name}
             if keys:

@@ -28,7 +28,8 @@ from amends._operator.errors import CommandError
 from amends._operator.json_input import fill_message, load_json, parse_json
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
-from amends._shared.payloads.rules import form_of
+from amends._shared.payloads.rules import payload_form
+from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Saga
@@ -99,8 +100,8 @@ def pack_payload(
     pool, option = pool_of(definition), "--response" if response_of or request_of else "--input"
     name = (response_of or request_of).replace("/", ".") or definition.input_type
     if signal:
-        types = {step.name: step.signal.message_type for step in definition.steps if step.HasField("signal")}
-        if any(step.name == signal and step.HasField("sleep") for step in definition.steps):
+        types = {step.name: step.signal.message_type for step in definition.steps if form_of(step) is Form.SIGNAL}
+        if any(step.name == signal and form_of(step) is Form.SLEEP for step in definition.steps):
             raise CommandError(f"Step {signal!r} is a sleep, which takes no signal.", "It ends when its time is up.")
         if signal not in types:
             raise CommandError(f"The saga has no signal {signal!r}.", f"Its signals: {', '.join(types) or 'none'}.")
@@ -200,7 +201,7 @@ def _payload_json(payload: Any, pool: DescriptorPool) -> Json:
     types = Default() if payload.Is(BytesValue.DESCRIPTOR) else pool
     with suppress(TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error):
         shown = json_format.MessageToDict(payload, descriptor_pool=types)
-        if not form_of(kind := types.FindMessageTypeByName(payload.TypeName())):
+        if not payload_form(kind := types.FindMessageTypeByName(payload.TypeName())):
             return shown
         message = GetMessageClass(kind).FromString(payload.value)
         attach(message, table_in_any(payload))

@@ -12,6 +12,7 @@ from enum import Enum, auto
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from amends._operator.labels import due_label, intent_state, is_sleep, state_note
 from amends._operator.summary import Fold, Summary
 from amends._shared.formats import enum_word, instant, micros
 from amends.v1.saga_pb2 import (
@@ -104,12 +105,6 @@ class Lane:
     def start(self) -> int:
         """When the interval that `duration_us` measures begins. The lane must have a span."""
         return max(span.end for span in self.spans) - (self.duration_us or 0)
-
-
-def intent_state(intent: Intent) -> str:
-    """Return an intent's state without its prefix, or "SLEEPING" for a sleep that is under way."""
-    is_sleeping = intent.state == Intent.STATE_WAITING and intent.HasField("sleep_duration")
-    return "SLEEPING" if is_sleeping else enum_word(Intent.State.DESCRIPTOR, intent.state)
 
 
 def lanes_of(summary: Summary, end: int) -> Iterator[Lane]:
@@ -218,24 +213,21 @@ def _collapsed_lane(
 def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
     """Build the lane of a scheduled attempt, or of an intent without attempts."""
     since = _waiting_since(intent, before)
-    is_sleep, span = intent.HasField("sleep_duration"), None
+    span = None
     if since is not None and intent.state in (Intent.STATE_PENDING, Intent.STATE_WAITING):
         span = Span(Kind.WAIT, since, max(since, end), Mark.RUNNING)
     elif since is not None and _has_waited(intent):
         span = Span(Kind.WAIT, since, max(since, micros(intent.update_time)))
     if intent.HasField("next_attempt_time"):
         today = instant(Timestamp(seconds=end // 1_000_000)).partition(" ")[0]
-        what = "sleeps until" if is_sleep else "signal by" if intent.state == Intent.STATE_WAITING else "next"
-        note = f"{what} {instant(intent.next_attempt_time).removeprefix(f'{today} ')}"
-    elif is_sleep and intent.state == Intent.STATE_SUCCEEDED:
-        note = "slept"
+        note = f"{due_label(intent, short=True)} {instant(intent.next_attempt_time).removeprefix(f'{today} ')}"
     else:
-        note = enum_word(Intent.State.DESCRIPTOR, intent.state).lower().replace("_", " ")
+        note = state_note(intent)
     return Lane(
         step=intent.step,
         kind=_kind(intent),
         number=""
-        if is_sleep or intent.state in _WITHOUT_ATTEMPT or _is_dropped_fan_out(intent)
+        if is_sleep(intent) or intent.state in _WITHOUT_ATTEMPT or _is_dropped_fan_out(intent)
         else f"#{intent.attempt_count + 1 if before is None else before.number + 1}",
         spans=() if span is None else (span,),
         duration_us=None if span is None else span.end - span.begin,
@@ -249,7 +241,7 @@ def _is_dropped_fan_out(intent: Intent) -> bool:
 
 def _has_waited(intent: Intent) -> bool:
     """Whether an intent did nothing but wait from its creation to its last update."""
-    has_slept = intent.HasField("sleep_duration") and intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_DROPPED)
+    has_slept = is_sleep(intent) and intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_DROPPED)
     return has_slept or intent.state == Intent.STATE_TIMED_OUT
 
 

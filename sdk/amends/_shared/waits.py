@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from amends._shared.payloads.rules import class_rules, field_name, field_rule
+from amends._shared.step_forms import Form, form_of
 from amends.v1.annotations_pb2 import PayloadField
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ class Branches:
 
     def _describe(self, path: _Path, timeout_us: int) -> str:
         parts = (
-            f"the {'sleep' if self._steps[name].HasField('sleep') else 'timeout of'} {name}" for name in path.steps
+            f"the {'sleep' if form_of(self._steps[name]) is Form.SLEEP else 'timeout of'} {name}" for name in path.steps
         )
         return (
             f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'}"

@@ -201,10 +201,8 @@ class StepContext:
         self._attempt = int(texts[headers.ATTEMPT])
         if self._attempt < 1:
             raise ValueError(f"{headers.ATTEMPT} must be at least 1, got {self._attempt}")
-        self._kind, self._direction = (
-            _member(_KINDS, texts[headers.KIND]),
-            _member(_DIRECTIONS, texts[headers.DIRECTION]),
-        )
+        self._kind = _member(_KINDS, texts[headers.KIND])
+        self._direction = _member(_DIRECTIONS, texts[headers.DIRECTION])
         target, step_time = _header(said, headers.ACTION_TARGET), _header(said, headers.STEP_TIME)
         self._target = _member(_TARGETS, target) if target else None
         if self._direction is Direction.COMPENSATION:

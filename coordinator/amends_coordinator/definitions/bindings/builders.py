@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError, EncodeError, Message
 
 from amends._shared.payloads.marks import add_marks
 from amends._shared.payloads.reading import UnreadableFieldError, is_python_field, read_path
-from amends._shared.payloads.rules import field_name, form_of
+from amends._shared.payloads.rules import field_name, payload_form
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.core.model.ids import StepName
@@ -149,13 +149,13 @@ class Builder:
 def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
     """Return a factory for the message with its literals, which the bindings then overwrite."""
     new = message_class(target)
-    if not (template.HasField("literals") or form_of(target)):
+    if not (template.HasField("literals") or payload_form(target)):
         return new
     literals = new.FromString(template.literals.value)
     for binding in template.bindings:
         if binding.HasField("default_value"):
             clearer(find_path(target, binding.target))(literals)
-    if form_of(target):
+    if payload_form(target):
         filled = (each for each in template.bindings if not each.HasField("default_value"))
         mark_literals(literals, template, (Target(target, each.target) for each in filled))
     content = literals.SerializePartialToString(deterministic=True)
@@ -178,7 +178,7 @@ def _best_effort_output(built: Message) -> Generator[None]:
     try:
         yield
     except (TypeError, ValueError) as error:
-        if form_of(cast("Descriptor", built.DESCRIPTOR)):
+        if payload_form(cast("Descriptor", built.DESCRIPTOR)):
             add_marks(built, PayloadMarks(error=str(error)))
 
 

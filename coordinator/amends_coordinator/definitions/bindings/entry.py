@@ -15,10 +15,11 @@ from amends._shared.payloads.rules import (
     class_rules,
     field_name,
     field_rule,
-    form_of,
     is_repeated,
+    payload_form,
     value_field,
 )
+from amends._shared.step_forms import Form, form_of
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.flow import as_binding
@@ -82,7 +83,7 @@ class EntryChecks:
             for read in self._reads:
                 if problem := self._problem(gap, read):
                     raise PayloadError(problem, path=gap.place)
-        for read in self._risky if form_of(self._root) else self._reads:
+        for read in self._risky if payload_form(self._root) else self._reads:
             try:
                 _check_fit(message, read)
             except ValueError as error:
@@ -97,7 +98,7 @@ class EntryChecks:
                 is_checked = (field_rule(field) or PayloadField()).validator == PayloadField.VALIDATOR_CHECKS
                 if (
                     is_checked
-                    and form_of(field.containing_type) == DATACLASS
+                    and payload_form(field.containing_type) == DATACLASS
                     and not self._is_checked_first(read.path[:depth], read)
                 ):
                     found.add(field_name(field))
@@ -127,7 +128,7 @@ class EntryChecks:
         if rule.validator == PayloadField.VALIDATOR_CHANGES:
             return False
         # Released programs start such sagas of dataclasses from JSON, so those only get a warning.
-        return form_of(gap.path[-1].containing_type) == DATACLASS or self._is_checked_first(gap.path, read)
+        return payload_form(gap.path[-1].containing_type) == DATACLASS or self._is_checked_first(gap.path, read)
 
     def _is_checked_first(self, path: tuple[FieldDescriptor, ...], read: _Read) -> bool:
         """Whether a step constructs the field's object before the read has any effect."""
@@ -181,7 +182,7 @@ class EntryChecks:
 
 def entry_checks(definition: pb.SagaDefinition, schema: Schema) -> dict[str, EntryChecks]:
     """Return the checks of each signal by its step's name, and those of the input under ""."""
-    types = {each.name: each.signal.message_type for each in definition.steps if each.HasField("signal")}
+    types = {each.name: each.signal.message_type for each in definition.steps if form_of(each) is Form.SIGNAL}
     types[""] = definition.input_type
     return {step: EntryChecks(definition, schema, schema.message(name), step) for step, name in types.items()}
 

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from amends._shared.payloads.marks import split_accepted_request
 from amends._shared.payloads.reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
 from amends._shared.payloads.rules import accepted_values, class_rules, field_name, field_rule
+from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import answer_fields
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.index.progress import NO_ITEMS
@@ -130,7 +131,7 @@ class FlowReaders:
         if not name:
             return self._schema.message(self._input_type)
         step = self._steps[name]
-        if step.HasField("signal"):
+        if form_of(step) is Form.SIGNAL:
             return self._schema.message(step.signal.message_type)
         method = self._schema.method(step.action.method or step.compensation.method)  # an undo-only step has no action
         return method.output_type if part == "response" else method.input_type

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from amends._shared.payloads.json import write_json
 from amends._shared.payloads.marks import add_marks, attach, implied_marks, marks_of, python_messages
 from amends._shared.payloads.reading import UnreadableFieldError, has_value, read_path
-from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, form_of, is_repeated, value_field
+from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, is_repeated, payload_form, value_field
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
@@ -85,7 +85,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
             holder.ClearField(last.field.name)
             fields.append((holder, last.field))
     for _, inner in python_messages(literals):
-        if form_of(inner.DESCRIPTOR) not in (0, UNION) and marks_of(inner) is None:
+        if payload_form(inner.DESCRIPTOR) not in (0, UNION) and marks_of(inner) is None:
             add_marks(inner, implied_marks(inner))
     described = literals.DESCRIPTOR.fields
     fields += ((literals, each) for each in described if each.name in cleared and marks_are_implied)
@@ -95,7 +95,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
             add_marks(holder, PayloadMarks(null_fields=[field.number]))
         elif is_repeated(field):
             add_marks(holder, PayloadMarks(empty_fields=[field.number]))
-        elif rule.default_kind == PayloadField.DEFAULT_VALUE and form_of(field.message_type) != UNION:
+        elif rule.default_kind == PayloadField.DEFAULT_VALUE and payload_form(field.message_type) != UNION:
             holder.MergeFromString(rule.default_value)
 
 
@@ -165,5 +165,5 @@ def _depth(target: Target) -> int:
 
 def _is_in_union(fields: Sequence[FieldDescriptor]) -> bool:
     """A member that is a collection is in a box, inside the union."""
-    owners = [form_of(each.containing_type) for each in fields[-2:]]
+    owners = [payload_form(each.containing_type) for each in fields[-2:]]
     return owners[-1] == UNION or (owners[0] == UNION and fields[-1].name == "value" and owners[-1] == BOX)

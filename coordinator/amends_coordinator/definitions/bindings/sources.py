@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.payloads.rules import form_of
+from amends._shared.payloads.rules import payload_form
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote
@@ -222,7 +222,7 @@ def resolve_by_name(
                         " give one `default_value`",
                     )
             others.append((each.name, found))
-    if form_of(target) and not (filled or left_empty):  # A Python object is passed on, not constructed again.
+    if payload_form(target) and not (filled or left_empty):  # A Python object is passed on, not constructed again.
         template.forwards_message = any(
             message is not None
             and message.full_name == target.full_name

@@ -17,9 +17,9 @@ from amends._shared.payloads.rules import (
     class_rules,
     field_name,
     field_rule,
-    form_of,
     is_ambiguous,
     is_repeated,
+    payload_form,
     value_field,
 )
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
@@ -72,7 +72,7 @@ def complete(message: Message, place: str, *, sender: Sender = Sender.SDK) -> li
         PayloadError: A field is missing or invalid.
     """
     completion = _Completion(sender if marks_of(message) is None else Sender.PYTHON)
-    if form_of(message.DESCRIPTOR):  # type: ignore[arg-type]  # the stubs declare a union of two implementations
+    if payload_form(message.DESCRIPTOR):  # type: ignore[arg-type]  # the stubs declare a union of two implementations
         completion.visit(message, (), place)
     return completion.gaps
 
@@ -135,7 +135,7 @@ class _Completion:
         self, message: Any, field: FieldDescriptor, rule: PayloadField, path: Path, place: str, *, is_default: bool
     ) -> None:
         check_field(message, path, rule, place, constrained=not is_default)
-        if form_of(value_field(field).message_type):
+        if payload_form(value_field(field).message_type):
             is_list = is_repeated(field) and value_field(field) is field
             for index, inner in enumerate(values_of(message, field)):
                 self.visit(inner, path, f"{place}[{index}]" if is_list else place)
@@ -180,7 +180,7 @@ class _Completion:
 
 def _name(path: Path) -> str:
     """Name the field of a user's class, and not that of a message which only holds a union, tuple or collection."""
-    declared = [each for each in path if form_of(each.containing_type) in (DATACLASS, MODEL)]
+    declared = [each for each in path if payload_form(each.containing_type) in (DATACLASS, MODEL)]
     return field_name((declared or path)[-1]) if path else "the payload"
 
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends._shared.payloads.rules import pointless_test
+from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.bindings.sources import source_shape
@@ -27,7 +28,7 @@ POLL_INTERVAL_US = 10 * SECOND_US
 LONGEST_FAN_OUT_NAME = 60
 """Leaves room for ".999" in the ledger's step column."""
 
-FORMS = ("for_each", "undo_only", "signal", "sleep", "poll")
+_FLOW_FIELDS = {"for_each", *Form} - {Form.CALL}
 _COMMON = frozenset({"name", "kind", "after", "after_none", "when"})
 _ALLOWED_FIELDS = {
     "signal": _COMMON | {"signal", "best_effort"},
@@ -53,7 +54,7 @@ def check_form(step: pb.Step, path: str, violations: ViolationList) -> None:
     given = [field.name for field, _ in step.ListFields()]
     for name in given:
         kinds = _ALLOWED_KINDS.get(name, ())
-        if name in FORMS and path.startswith("on_compensated"):
+        if name in _FLOW_FIELDS and path.startswith("on_compensated"):
             violations.add(f"{path}.{name}", "not allowed on an on_compensated step")
         elif kinds and step.kind not in [pb.StepKind.Value(f"STEP_KIND_{kind}") for kind in kinds]:
             violations.add(f"{path}.{name}", f"only allowed on a step of kind {' or '.join(kinds)}")
@@ -66,19 +67,22 @@ def fill_flow(
     step: pb.Step, definition: pb.SagaDefinition, path: str, violations: ViolationList, *, forward_only: bool
 ) -> None:
     """Validate and fill the limits of a step's form, before its retry budget is filled."""
-    if step.undo_only:
-        _check_undo_only(step, definition, path, violations)
     if step.HasField("for_each"):
         _fill_for_each(step, path, violations)
-    if step.HasField("signal"):
-        _fill_timeout(step.signal, definition, f"{path}.signal.timeout", violations)
-        if forward_only and step.signal.HasField("rejected_if") and not step.best_effort:
-            problem = "nothing is rejected after the point of no return; move the step earlier, or set best_effort"
-            violations.add(f"{path}.signal.rejected_if", problem)
-    if step.HasField("poll"):
-        rule = DurationRule(path=f"{path}.poll.interval", default_us=POLL_INTERVAL_US, longest_us=HOUR_US)
-        rule.fill(step.poll.interval, violations, given=step.poll.HasField("interval"))
-        _fill_timeout(step.action.retry, definition, f"{path}.action.retry.total_timeout", violations)
+    match form_of(step):
+        case Form.CALL | Form.SLEEP:
+            pass
+        case Form.POLL:
+            rule = DurationRule(path=f"{path}.poll.interval", default_us=POLL_INTERVAL_US, longest_us=HOUR_US)
+            rule.fill(step.poll.interval, violations, given=step.poll.HasField("interval"))
+            _fill_timeout(step.action.retry, definition, f"{path}.action.retry.total_timeout", violations)
+        case Form.SIGNAL:
+            _fill_timeout(step.signal, definition, f"{path}.signal.timeout", violations)
+            if forward_only and step.signal.HasField("rejected_if") and not step.best_effort:
+                problem = "nothing is rejected after the point of no return; move the step earlier, or set best_effort"
+                violations.add(f"{path}.signal.rejected_if", problem)
+        case Form.UNDO_ONLY:
+            _check_undo_only(step, definition, path, violations)
 
 
 def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: ViolationList) -> Shape | None:
@@ -95,7 +99,7 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
     response = scope.steps[step.name].response
     if step.action.HasField("rejected_if"):
         check_response_condition(step.action.rejected_if, response, f"{path}.action.rejected_if", violations)
-    if step.HasField("poll"):
+    if form_of(step) is Form.POLL:
         check_response_condition(step.poll.until, response, f"{path}.poll.until", violations)
     if step.signal.HasField("rejected_if"):
         check_response_condition(step.signal.rejected_if, response, f"{path}.signal.rejected_if", violations)

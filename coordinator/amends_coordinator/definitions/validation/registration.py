@@ -17,6 +17,7 @@ from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
 from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
@@ -244,12 +245,14 @@ class _Resolution:
         rule.fill(definition.timeout, violations, given=definition.HasField("timeout"))
 
     def _fill_calls(self, step: pb.Step, path: str) -> StepTypes:
-        if step.HasField("signal"):
-            signal = self._message(step.signal.message_type, f"{path}.signal.message_type")
-            return StepTypes(response=signal, lacks=("step_request",), may_time_out=step.signal.continue_on_timeout)
-        if step.HasField("sleep"):
-            return StepTypes(lacks=("step_request", "step_response"))
-        return replace(self._calls.fill(step, path), fans_out=step.HasField("for_each"))
+        match form_of(step):
+            case Form.CALL | Form.POLL | Form.UNDO_ONLY:
+                return replace(self._calls.fill(step, path), fans_out=step.HasField("for_each"))
+            case Form.SIGNAL:
+                signal = self._message(step.signal.message_type, f"{path}.signal.message_type")
+                return StepTypes(response=signal, lacks=("step_request",), may_time_out=step.signal.continue_on_timeout)
+            case Form.SLEEP:
+                return StepTypes(lacks=("step_request", "step_response"))
 
     def _fill_budgets(self, step: pb.Step, budget: Budget, path: str) -> None:
         if step.HasField("action"):

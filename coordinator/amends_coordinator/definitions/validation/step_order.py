@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import PARTICIPANT_NAME
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote
@@ -96,7 +97,7 @@ def _fill_kind(step: pb.Step, path: str, violations: ViolationList) -> None:
             violations.add(path, "only registration sets the kind WAIT; leave the kind out")
         step.kind = pb.STEP_KIND_READ_ONLY
     elif step.kind == pb.STEP_KIND_UNSPECIFIED:
-        waits = step.HasField("signal") or step.HasField("sleep") or step.HasField("poll")
+        waits = form_of(step) in (Form.SIGNAL, Form.SLEEP, Form.POLL)
         step.kind = pb.STEP_KIND_READ_ONLY if waits else pb.STEP_KIND_COMPENSATABLE
     elif step.kind not in pb.StepKind.values():
         known = choices("STEP_KIND_", {name: kind for name, kind in pb.StepKind.items() if kind != pb.STEP_KIND_WAIT})

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError, EncodeError
 
 from amends._shared.payloads.marks import attach, marks_of
 from amends._shared.payloads.reading import has_value
-from amends._shared.payloads.rules import field_name, field_rule, form_of, is_repeated
+from amends._shared.payloads.rules import field_name, field_rule, is_repeated, payload_form
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding, takes_json
@@ -104,7 +104,7 @@ def check_template(
 
 def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
     """Report each literal that a Python class would refuse, and each field that it needs and nothing fills."""
-    if not form_of(target):
+    if not payload_form(target):
         return
     literals, (filled, _) = (
         message_class(target).FromString(template.literals.value),
@@ -208,7 +208,7 @@ def check_filled(
     for name, choice in _choices(target):
         if not choice & (filled | left_empty):
             # The name of a function step's method does not exist in Python.
-            method = f"STEP.bind({target.name})" if form_of(target) else call.method.rpartition("/")[2]
+            method = f"STEP.bind({target.name})" if payload_form(target) else call.method.rpartition("/")[2]
             is_undo = path.endswith(".compensation.request")
             violations.add(path, _unfilled_message(name, choice, method, is_undo=is_undo))
 

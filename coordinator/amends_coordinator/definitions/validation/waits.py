@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends._shared.payloads.rules import is_repeated
+from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.python_targets import is_python_target, takes_none
@@ -25,12 +26,12 @@ if TYPE_CHECKING:
 
 def is_wait_kind(step: pb.Step) -> bool:
     """Whether a step is stored as `STEP_KIND_WAIT`, which an older node cannot compile and so never runs."""
-    return step.HasField("sleep") or step.signal.single_answer or step.signal.continue_on_timeout
+    return form_of(step) is Form.SLEEP or step.signal.single_answer or step.signal.continue_on_timeout
 
 
 def check_wait(step: pb.Step, types: StepTypes, path: str, violations: ViolationList) -> None:
     """Validate the options of one step, before its timeout is filled."""
-    if step.HasField("sleep"):
+    if form_of(step) is Form.SLEEP:
         DurationRule(path=f"{path}.sleep", default_us=None, longest_us=30 * DAY_US).fill(
             step.sleep, violations, given=True
         )

@@ -13,6 +13,7 @@ from amends._operator.bulk import RESOLVE_TIMEOUT_S
 from amends._operator.filters import read_enum
 from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload, pack_response, pool_of
+from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import answer_fields
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
 from amends.v1.saga_pb2 import DeadLetter, Resolution
@@ -32,7 +33,7 @@ async def abort(visit: Visit) -> Response:
 async def signal(visit: Visit) -> Response:
     saga, step = await visit.api.get(visit.request.path_params["id"]), visit.query.get("step", "")
     definition = await visit.definition(saga.definition_name, saga.definition_version)
-    wait = next((each.signal for each in definition.steps if each.name == step and each.HasField("signal")), None)
+    wait = next((each.signal for each in definition.steps if each.name == step and form_of(each) is Form.SIGNAL), None)
     if wait is None:
         raise HTTPException(404, "The saga has no such signal.")
     kind = pool_of(definition).FindMessageTypeByName(wait.message_type)

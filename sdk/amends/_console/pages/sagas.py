@@ -23,6 +23,7 @@ from amends._operator.summary import Summary, excerpt, selected_steps, summarize
 from amends._operator.timeline import Timeline, timeline
 from amends._shared.formats import some_of, trace_id_of
 from amends._shared.inputs import clean
+from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError, InvalidRequestError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
 from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -94,7 +95,7 @@ async def saga_detail(visit: Visit) -> Response:
         offline=offline,
         pending=pending,
         holds=[hold for hold in holds if any(covers(hold, saga, intent) for intent in pending)],
-        signals=[step.name for step in definition.steps if step.HasField("signal") and step.name not in settled],
+        signals=[step.name for step in definition.steps if form_of(step) is Form.SIGNAL and step.name not in settled],
         summary=summary,
         calls=calls,
         trace_id=trace_id_of(saga),

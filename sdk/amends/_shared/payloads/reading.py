@@ -15,9 +15,9 @@ from amends._shared.payloads.rules import (
     class_rules,
     field_name,
     field_rule,
-    form_of,
     is_repeated,
     parsed,
+    payload_form,
 )
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 
@@ -94,7 +94,7 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
             )
     if has_value(message, field):
         return getattr(message, field.name)
-    if form_of(field.containing_type) == UNION:
+    if payload_form(field.containing_type) == UNION:
         return None
     marks = marks_of(message)
     why = absence(field, rule or PayloadField(), marks)
@@ -134,6 +134,6 @@ def _is_true(value: Any, field: FieldDescriptor) -> bool:
         return str(value) not in rule.false_choices if rule.choices else bool(parsed(value, rule))
     if field.message_type.full_name == "google.protobuf.Duration":
         return bool(value.seconds or value.nanos)
-    if form_of(field.message_type) == UNION:
+    if payload_form(field.message_type) == UNION:
         return any(_is_true(inner, member) for member, inner in value.ListFields())
-    return bool(value.value) if form_of(field.message_type) == BOX else True
+    return bool(value.value) if payload_form(field.message_type) == BOX else True

@@ -74,7 +74,7 @@ def is_derived(full_name: str, file_name: str, numbers: Collection[int]) -> bool
     return file_name == f"{full_name.replace('.', '/')}.proto" and all(each in FIELD_NUMBERS for each in numbers)
 
 
-def form_of(message: Descriptor | None) -> int:
+def payload_form(message: Descriptor | None) -> int:
     """Return a message's `PayloadForm`, which is 0 if it has no rules."""
     rules = None if message is None else class_rules(message)
     return rules.form if rules else 0
@@ -183,7 +183,7 @@ def pointless_test(
     elif (
         may_be_missing
         or any(each.nullable for each in rules)
-        or any(form_of(each.message_type) == UNION for each in path[:-1])
+        or any(payload_form(each.message_type) == UNION for each in path[:-1])
     ):
         return ""
     elif values and rule.choices and accepted == set(rule.choices):
@@ -201,5 +201,5 @@ def _is_always_true(field: FieldDescriptor, rule: PayloadValue) -> bool:
     if is_repeated(field) or rule.false_choices or rule.format == PayloadValue.FORMAT_JSON:
         return False
     if field.message_type is not None:
-        return field.message_type.full_name != "google.protobuf.Duration" and form_of(field.message_type) != UNION
+        return field.message_type.full_name != "google.protobuf.Duration" and payload_form(field.message_type) != UNION
     return bool(rule.choices) or (rule.format in FORMATS and rule.format != PayloadValue.FORMAT_DECIMAL)

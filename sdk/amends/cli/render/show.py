@@ -15,8 +15,9 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
+from amends._operator.labels import due_label, intent_state, work_label
 from amends._operator.summary import Fold, Summary, summarize
-from amends._operator.timeline import intent_state, split_attempts
+from amends._operator.timeline import split_attempts
 from amends._shared.formats import LONGEST_NAME, cut, duration, enum_word, escape, instant, micros, some_of, trace_id_of
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga
 
@@ -220,10 +221,7 @@ class _IntentColumns:
         return line.append(f"  {cut(fold.method)}" if fold.method else "", QUIET)
 
     def line(self, intent: Intent) -> Text:
-        line = self._start(intent, intent)
-        if intent.HasField("sleep_duration"):
-            return line.append(f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})", QUIET)
-        return line.append(cut(intent.method) or self._no_method, QUIET)
+        return self._start(intent, intent).append(cut(work_label(intent)) or self._no_method, QUIET)
 
     def _start(self, row: Intent | Fold, intent: Intent) -> Text:
         state = intent_state(intent)
@@ -251,10 +249,7 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
 
 def due_text(intent: Intent) -> str:
     """Describe an intent's `next_attempt_time`."""
-    if intent.HasField("sleep_duration"):
-        return f"sleeps until {instant(intent.next_attempt_time)}"
-    what = "waits for a signal until" if intent.state == Intent.STATE_WAITING else "next attempt at"
-    return f"{what} {instant(intent.next_attempt_time)}"
+    return f"{due_label(intent)} {instant(intent.next_attempt_time)}"
 
 
 def _attempt_cells(saga: Saga, attempt: Attempt) -> list[str]:

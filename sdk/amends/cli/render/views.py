@@ -13,8 +13,9 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
+from amends._operator.labels import intent_state
 from amends._operator.summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
-from amends._operator.timeline import MAX_LANES, intent_state, timeline
+from amends._operator.timeline import MAX_LANES, timeline
 from amends._shared.formats import LONGEST_NAME, cut, enum_word, instant, micros
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from amends._definition.saga import Saga
 from amends._definition.steps import Step, StepKind, ancestors_of
+from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import DEFAULT_SAGA_TIMEOUT
 from amends.testing._matrix import catalogue, faults
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
@@ -195,14 +196,15 @@ class Cases:
                 yield replace(case, ends=EITHER) if in_doubt and case.ends == FORWARD else case
 
     def _by_form(self, step: AnyStep) -> Iterator[FaultCase]:
-        if step.begins_once_compensated:
-            yield from self._once_compensated(step)
-        elif step.is_sleep:
-            yield from self._sleeps(step)
-        elif not step.has_action:
-            yield from self._signals(step) if step.options.signal_class else self._compensations(step)
-        else:
-            yield from self._calls(step)
+        match form_of(step.options.form):
+            case Form.CALL | Form.POLL:
+                yield from self._once_compensated(step) if step.begins_once_compensated else self._calls(step)
+            case Form.SIGNAL:
+                yield from self._signals(step)
+            case Form.SLEEP:
+                yield from self._sleeps(step)
+            case Form.UNDO_ONLY:
+                yield from self._compensations(step)
 
     def _calls(self, step: AnyStep) -> Iterator[FaultCase]:
         rejected = self._rejected(step)
@@ -326,7 +328,7 @@ class Cases:
 
     def _can_reject(self, step: AnyStep) -> bool:
         """Whether a failure of this step rolls the saga back."""
-        never_fails = step.is_sleep or step.continues_on_timeout or step.options.form.undo_only
+        never_fails = step.continues_on_timeout or form_of(step.options.form) in (Form.SLEEP, Form.UNDO_ONLY)
         return self._can_roll_back(step) and not (step.options.best_effort or never_fails)
 
     def _can_roll_back(self, step: AnyStep) -> bool:

@@ -1,0 +1,26 @@
+"""Tells what a step does when its turn comes. `for_each` is no form: it repeats a call or a poll."""
+
+from enum import StrEnum
+
+from amends.v1.saga_definition_pb2 import Step
+
+
+class Form(StrEnum):
+    """Each value is the field of `Step` that selects the form. Match on every member, so that pyright finds a gap."""
+
+    CALL = "action"
+    POLL = "poll"
+    SIGNAL = "signal"
+    SLEEP = "sleep"
+    UNDO_ONLY = "undo_only"
+
+
+def form_of(step: Step) -> Form:
+    """Return a step's form. Registration refuses a step that selects several."""
+    if step.HasField("signal"):
+        return Form.SIGNAL
+    if step.HasField("sleep"):
+        return Form.SLEEP
+    if step.undo_only:
+        return Form.UNDO_ONLY
+    return Form.POLL if step.HasField("poll") else Form.CALL
