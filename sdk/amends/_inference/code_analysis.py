@@ -285,6 +285,13 @@ def may_use_through(given: Any, names: Mapping[str, Collection[str]], used: set[
     )
 
 
+def is_handwritten(method: object) -> bool:
+    """Return False for the methods that `dataclass` and Pydantic add."""
+    if not isinstance(method, FunctionType) or method.__globals__.get("__name__", "").startswith("pydantic."):
+        return False
+    return not method.__code__.co_qualname.startswith("__create_fn__.")
+
+
 def reads_last_argument(given: object) -> bool:
     """Return whether a function may use its last positional argument."""
     function = _unbound(given)

@@ -15,7 +15,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import codec_of, from_message, message_class, to_message
 from amends._definition.payloads.pydantic_classes import reads_others, without_input
-from amends._definition.payloads.validator_errors import HIDDEN, without_values
+from amends._inference.validator_errors import HIDDEN, without_values
 from amends._shared.payloads.rules import holds_marked
 from amends.adk._messages import Json, message_schema
 from amends.adk._values import as_shown, canonical, chosen_json, fields_of, for_fields, holds_secrets, prepared, to_json

@@ -6,11 +6,11 @@ import dataclasses
 import inspect
 from dataclasses import MISSING
 from functools import cached_property
-from types import FunctionType, MemberDescriptorType, NoneType, UnionType
+from types import MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 
-from amends._definition.payloads.validator_errors import without_values
-from amends._inference.code_analysis import Effects, effects_of, is_application_class, may_read
+from amends._inference.code_analysis import Effects, effects_of, is_application_class, is_handwritten, may_read
+from amends._inference.validator_errors import without_values
 from amends._shared.payloads.rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField, PayloadForm
@@ -149,7 +149,7 @@ class Dataclass(PayloadClass):
     def __init__(self, cls: type, fields: Sequence[Declared] | None = None) -> None:
         super().__init__(cls, _dataclass_fields(cls) if fields is None else fields)
         hooks = [getattr(cls, "__post_init__", None)]
-        hooks += (getattr(cls, name) for name in ("__init__", "__setattr__") if _is_handwritten(getattr(cls, name)))
+        hooks += (getattr(cls, name) for name in ("__init__", "__setattr__") if is_handwritten(getattr(cls, name)))
         for hook in filter(None, hooks):
             self.add_hook(hook)
         self._setters = [each.name for each in self.fields if _has_setter(cls, each.name)]
@@ -270,13 +270,6 @@ def _has_setter(cls: type, name: str) -> bool:
     """Return whether a field is a property or one of the application's descriptors."""
     kind: Any = inspect.getattr_static(cls, name, None).__class__
     return hasattr(kind, "__set__") and (kind is property or is_application_class(kind))
-
-
-def _is_handwritten(method: object) -> bool:
-    """Return False for the methods that `dataclass` and Pydantic add."""
-    if not isinstance(method, FunctionType) or method.__globals__.get("__name__", "").startswith("pydantic."):
-        return False
-    return not method.__code__.co_qualname.startswith("__create_fn__.")
 
 
 def mutable_classes(hint: Any) -> list[type]:

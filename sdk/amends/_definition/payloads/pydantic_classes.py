@@ -26,9 +26,9 @@ from amends._definition.payloads.classes import (
     Values,
     mutable_classes,
 )
-from amends._definition.payloads.validator_errors import HIDDEN, without_values
 from amends._definition.payloads.value_types import BUILTIN, JSON, ValueType
 from amends._inference.code_analysis import only_checks, varies
+from amends._inference.validator_errors import HIDDEN, without_values
 from amends._shared.payloads.rules import MODEL, TRANSFORMS
 from amends.errors import DefinitionError
 
