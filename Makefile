@@ -45,19 +45,19 @@ demo: $(VENV)/.demo-ready ## Run four orders through the example shop and audit 
 
 .PHONY: agent-demo
 agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
-	@$(RUN)/python -m storefront.demo
+	@$(RUN)/python -m agent_shop.demo
 
 .PHONY: langgraph-demo
 langgraph-demo: $(VENV)/.ready ## Run four orders through a LangGraph graph that waits for approval, and audit them
-	@$(RUN)/python -m storefront.demo_graph
+	@$(RUN)/python -m agent_shop.demo_graph
 
 .PHONY: stack-demo
 stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embedded coordinator, and audit them
-	@$(RUN)/python -m bookshop.demo
+	@$(RUN)/python -m django_shop.demo
 
 .PHONY: examples
 examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
-	@$(RUN)/python -m examples
+	@$(RUN)/python -m control_flow
 
 .PHONY: test
 test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
@@ -178,7 +178,7 @@ chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, the
 .PHONY: fault-matrix
 fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example sagas
 	@$(RUN)/python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER \
-		examples.audit:CHECKOUT examples.audit:TRIP examples.audit:PROVISION \
+		control_flow.audit:CHECKOUT control_flow.audit:TRIP control_flow.audit:PROVISION \
 		--workers $(WORKERS) $(ARGS)
 
 .PHONY: planted

@@ -36,7 +36,7 @@ from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from bank.saga import transfer
-from examples.trip import trip
+from control_flow.trip import trip
 from shop.saga import order
 
 CHECKOUT = Path(__file__).resolve().parent.parent

@@ -18,10 +18,10 @@ from google.adk.workflow import Workflow
 from google.genai import types
 from pydantic import BaseModel, Field
 
+from agent_shop.pipeline import cancel_order
 from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, current_saga, saga_stage, saga_tool
 from amends.adk._history import REPEATED
-from storefront.pipeline import cancel_order
 from tests.sdk.adk.trees import ITEMS, LOOPING, UNCLEAR, Call, Node, calls_of, job_of
 
 IDLE_TIMEOUT = timedelta(minutes=10)

@@ -7,12 +7,12 @@ from google.adk.agents import LlmAgent
 from google.adk.tools import FunctionTool, LongRunningFunctionTool, exit_loop
 from google.genai import types
 
+from agent_shop.pipeline import cancel_order
+from agent_shop.scripted import ScriptedModel
 from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, saga_tool
 from amends.testing import Rehearsal, run
 from shop.payments.v1.payments_pb2 import AuthorizeRequest
-from storefront.pipeline import cancel_order
-from storefront.scripted import ScriptedModel
 from tests.sdk.adk.processes import KillableSessions, Process, answer, questions_in, stored_session
 
 SERVICES = [jobs := Service("agents.Jobs")]

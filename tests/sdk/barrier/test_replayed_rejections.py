@@ -2,11 +2,11 @@
 
 import pytest
 
+from agent_shop.database import open_database, sessions
 from amends import Guarantee, Rejected, Saga, Service, barrier
 from amends.testing import NoFault, Rehearsal, run
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome
-from storefront.database import open_database, sessions
 from tests.support.participant.bank import Charge, Script
 
 guarded = Service("requests.Guarded", guarantee=Guarantee.BARRIER)

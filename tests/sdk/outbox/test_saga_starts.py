@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from sqlalchemy import text
 
+from agent_shop.database import open_database, sessions
 from amends import Committed, InvalidRequestError, ParticipantServer, SagaNotFoundError, SyncSagaClient, outbox
-from storefront.database import open_database, sessions
 from tests.support.participant.bank import Script, bank, calls, payment
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually

@@ -14,9 +14,9 @@ from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.adk.tools import LongRunningFunctionTool
 from google.genai import types
 
+from agent_shop.scripted import ScriptedModel
 from amends import Service, current_step
 from amends.adk import SagaSequence, saga_tool
-from storefront.scripted import ScriptedModel
 
 service = Service("paused.Payments")
 paid = []

@@ -1,10 +1,10 @@
-"""Runs `make agent-demo`, and checks the guides that quote the storefront."""
+"""Runs `make agent-demo`, and checks the guides that quote the agent shop."""
 
 import pytest
 
+from agent_shop.database import Entry, open_database, sessions
+from agent_shop.demo import EXPECTED, audit
 from amends.v1.saga_pb2 import Saga
-from storefront.database import Entry, open_database, sessions
-from storefront.demo import EXPECTED, audit
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
 
 GUIDE = DOCS / "guides" / "agents.md"
@@ -13,12 +13,12 @@ GUIDE = DOCS / "guides" / "agents.md"
 @pytest.mark.slow
 @pytest.mark.crash
 def test_agent_demo_ends_consistent(terminal):
-    assert terminal.run("python -m storefront.demo").endswith(blocks(GUIDE, "text")[0])
+    assert terminal.run("python -m agent_shop.demo").endswith(blocks(GUIDE, "text")[0])
 
 
 def test_audit_finds_a_double_charge_and_a_missing_run(tmp_path):
     sagas = [Saga(saga_id=order, state=state, labels={"adk.session": order}) for order, (state, _) in EXPECTED.items()]
-    with open_database(tmp_path / "storefront.db"), sessions() as session:
+    with open_database(tmp_path / "agent_shop.db"), sessions() as session:
         for order, (_, balances) in EXPECTED.items():
             session.add_all(Entry(saga_id=order, account=name, amount=amount) for name, amount in balances.items())
         session.commit()
@@ -30,5 +30,5 @@ def test_audit_finds_a_double_charge_and_a_missing_run(tmp_path):
 
 @pytest.mark.parametrize(("page", "source"), [("agents.md", "pipeline.py"), ("function-steps.md", "cart.py")])
 def test_guide_quotes_the_example(page, source):
-    code = (CHECKOUT / "participants" / "storefront" / source).read_text("utf-8")
+    code = (CHECKOUT / "participants" / "agent_shop" / source).read_text("utf-8")
     assert any(quoted in code for quoted in blocks(DOCS / "guides" / page, "python"))

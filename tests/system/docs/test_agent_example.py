@@ -1,4 +1,4 @@
-"""Runs the opening example of the agents guide with the storefront's steps and a scripted model."""
+"""Runs the opening example of the agents guide with the agent shop's steps and a scripted model."""
 
 import runpy
 
@@ -6,12 +6,12 @@ import pytest
 from google.adk.agents import LlmAgent
 from google.adk.runners import InMemoryRunner
 
+from agent_shop.database import balances, open_database
+from agent_shop.scripted import ScriptedModel
+from agent_shop.services import charge, inventory, payments, reserve
 from amends import ParticipantServer
 from amends.adk import SagaSequence, saga_tool
 from amends.v1.saga_pb2 import Saga
-from storefront.database import balances, open_database
-from storefront.scripted import ScriptedModel
-from storefront.services import charge, inventory, payments, reserve
 from tests.support.docs.pages import DOCS, blocks
 from tests.support.scenarios.coordinator import in_process_coordinator
 
@@ -34,10 +34,10 @@ async def test_opening_example_commits_only_with_both_tools(calls, state, effect
         code = blocks(DOCS / "guides" / "agents.md", "python")[0]
         example.write_text(code.replace("localhost:7070", coordinator.address), "utf-8")
         order = runpy.run_path(str(example), GIVEN | {"model": ScriptedModel(calls=calls)})["order"]
-        server = ParticipantServer("storefront", coordinator=coordinator.address)
+        server = ParticipantServer("agent_shop", coordinator=coordinator.address)
         server.add(inventory)
         server.add(payments)
-        with open_database(tmp_path / "storefront.db"):
+        with open_database(tmp_path / "agent_shop.db"):
             async with server, InMemoryRunner(order) as runner:
                 await runner.run_debug("Send two teapots.", quiet=True)
             (saga,) = [saga async for saga in coordinator.client.list()]

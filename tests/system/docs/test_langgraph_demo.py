@@ -2,8 +2,8 @@
 
 import pytest
 
-from storefront.database import Entry, open_database, sessions
-from storefront.demo_graph import EXPECTED, audit
+from agent_shop.database import Entry, open_database, sessions
+from agent_shop.demo_graph import EXPECTED, audit
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
 
 GUIDE = DOCS / "guides" / "langgraph.md"
@@ -12,12 +12,12 @@ GUIDE = DOCS / "guides" / "langgraph.md"
 @pytest.mark.slow
 @pytest.mark.crash
 def test_demo_ends_consistent(terminal):
-    assert terminal.run("python -m storefront.demo_graph").endswith(blocks(GUIDE, "text")[0])
+    assert terminal.run("python -m agent_shop.demo_graph").endswith(blocks(GUIDE, "text")[0])
 
 
 def test_audit_finds_a_missing_refund_and_a_missing_order(tmp_path):
     states = {order: state for order, (state, _) in EXPECTED.items()}
-    with open_database(tmp_path / "storefront.db"), sessions() as session:
+    with open_database(tmp_path / "agent_shop.db"), sessions() as session:
         for order, (_, amounts) in EXPECTED.items():
             session.add_all([Entry(saga_id=order, account=account, amount=amounts[account]) for account in amounts])
         session.commit()
@@ -28,4 +28,4 @@ def test_audit_finds_a_missing_refund_and_a_missing_order(tmp_path):
 
 
 def test_guide_quotes_the_graph():
-    assert blocks(GUIDE, "python")[0] in (CHECKOUT / "participants" / "storefront" / "graph.py").read_text("utf-8")
+    assert blocks(GUIDE, "python")[0] in (CHECKOUT / "participants" / "agent_shop" / "graph.py").read_text("utf-8")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bookshop.audit import CENTS, ShopData, audit
-from bookshop.payment_api import Charge
+from django_shop.audit import CENTS, ShopData, audit
+from django_shop.payment_api import Charge
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
 
 GUIDE = DOCS / "guides" / "django.md"
@@ -12,7 +12,7 @@ GUIDE = DOCS / "guides" / "django.md"
 @pytest.mark.slow
 @pytest.mark.crash
 def test_stack_demo_ends_consistent(terminal):
-    assert terminal.run("python -m bookshop.demo").endswith(blocks(GUIDE, "text")[0])
+    assert terminal.run("python -m django_shop.demo").endswith(blocks(GUIDE, "text")[0])
 
 
 @pytest.mark.parametrize(
@@ -34,5 +34,5 @@ def test_audit_compares_both_sides(status, copies, more_charges, inconsistent):
 
 
 def test_guide_quotes_the_application():
-    code = "".join(path.read_text("utf-8") for path in (CHECKOUT / "participants" / "bookshop").glob("*.py"))
+    code = "".join(path.read_text("utf-8") for path in (CHECKOUT / "participants" / "django_shop").glob("*.py"))
     assert [quoted for quoted in blocks(GUIDE, "python") if quoted not in code] == []

@@ -3,9 +3,9 @@
 import pytest
 
 from amends.testing._matrix.cases import cases_of
-from examples import checkout
-from examples.__main__ import main
-from examples.audit import CHECKOUT, PROVISION, TRIP
+from control_flow import checkout
+from control_flow.__main__ import main
+from control_flow.audit import CHECKOUT, PROVISION, TRIP
 
 pytestmark = pytest.mark.slow
 SAMPLE = [

@@ -7,11 +7,11 @@ from datetime import timedelta
 import grpc
 from sqlalchemy import select
 
+from agent_shop.database import Entry, sessions
 from amends import Guarantee, Rejected, Retry, Service, barrier, current_step
 from amends.testing import NoFault, Rehearsal, run
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome
-from storefront.database import Entry, sessions
 
 ONCE = Retry(maximum_attempts=1)
 SECOND = timedelta(seconds=1)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from storefront.database import open_database
+from agent_shop.database import open_database
 from tests.sdk.barrier.sagas.bank import BANK
 
 

@@ -5,13 +5,13 @@ from datetime import UTC, datetime
 import pytest
 from sqlalchemy import delete, insert
 
+from agent_shop.database import sessions
 from amends import Compensated, CompensationFailed, OnUnknown, Saga, barrier
 from amends._definition.payloads import message_class
 from amends._storage.barrier import terms
 from amends.participant import context
 from amends.v1 import saga_pb2
 from amends_coordinator.calls.attempt import send
-from storefront.database import sessions
 from tests.sdk.barrier.sagas.bank import (
     ONCE,
     SECOND,

@@ -1,1 +1,1 @@
-"""The storefront examples."""
+"""The agent shop examples."""

@@ -1,11 +1,11 @@
-"""A fresh storefront database."""
+"""A fresh agent shop database."""
 
 import pytest
 
-from storefront.database import open_database
+from agent_shop.database import open_database
 
 
 @pytest.fixture
 def database(tmp_path):
-    with open_database(tmp_path / "storefront.db"):
+    with open_database(tmp_path / "agent_shop.db"):
         yield

@@ -6,11 +6,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from agent_shop.cart import checkout
+from agent_shop.database import balances, open_database
+from agent_shop.services import SERVICES, Address, Item, Receipt, notify, reserve, ship
 from amends import Committed, Saga, SagaCompensated, StepRejected
 from amends.testing import FaultMatrix, Rehearsal, Trait, run
-from storefront.cart import checkout
-from storefront.database import balances, open_database
-from storefront.services import SERVICES, Address, Item, Receipt, notify, reserve, ship
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ from storefront.services import SERVICES, Address, Item, Receipt, notify, reserv
 )
 def test_cart_checkout_is_all_or_nothing(database, cups, city, expected):
     async def scenario():
-        async with Rehearsal({"storefront": SERVICES}) as rehearsal:
+        async with Rehearsal({"agent_shop": SERVICES}) as rehearsal:
             with suppress(StepRejected, SagaCompensated):
                 async with rehearsal.client.open(saga_id="cart") as saga:
                     assert await checkout(saga, [Item("teapot"), Item("cup", cups)], Address(city)) == Receipt(4)
@@ -34,7 +34,7 @@ def test_cart_checkout_is_all_or_nothing(database, cups, city, expected):
 
 class Storefront:
     def participants(self):
-        return {"storefront": SERVICES}
+        return {"agent_shop": SERVICES}
 
     async def check(self, end):
         left = {account: amount for account, amount in balances(end.saga_id).items() if amount}
@@ -42,8 +42,8 @@ class Storefront:
 
 
 @asynccontextmanager
-async def storefront():
-    with TemporaryDirectory() as folder, open_database(Path(folder, "storefront.db")):
+async def agent_shop():
+    with TemporaryDirectory() as folder, open_database(Path(folder, "agent_shop.db")):
         yield Storefront()
 
 
@@ -51,7 +51,7 @@ gift = Saga("gift", input=Item)
 gift.step("reserve", reserve(gift.input))
 parcel = gift.step("ship", ship(Address("Oslo")))
 gift.retriable("notify", notify(parcel.response))
-GIFT = FaultMatrix(gift, input=Item("cup", 2), world=storefront, forbid=[Trait.UNPROVEN])
+GIFT = FaultMatrix(gift, input=Item("cup", 2), world=agent_shop, forbid=[Trait.UNPROVEN])
 
 
 @pytest.mark.slow

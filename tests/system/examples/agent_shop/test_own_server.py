@@ -4,10 +4,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
+from agent_shop.services import Money, Receipt, payments
 from amends import SyncStepInterceptor
 from amends._definition.payloads import to_message
 from amends.participant import service_handler
-from storefront.services import Money, Receipt, payments
 from tests.support.participant.serving import as_step
 
 
@@ -18,7 +18,7 @@ def test_sync_server_runs_a_function_step_once_per_key(database):
         server.start()
         try:
             with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-                charge = channel.unary_unary("/storefront.Payments/Charge")
+                charge = channel.unary_unary("/agent_shop.Payments/Charge")
                 request = to_message(Money, Money(5)).SerializeToString()
                 responses = [charge(request, metadata=as_step(key), timeout=30) for key in "aab"]
         finally:

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
+from agent_shop.services import Address, Item, Money, Receipt, charge, price, reserve, ship
 from amends import OpenSaga
-from storefront.services import Address, Item, Money, Receipt, charge, price, reserve, ship
 
 
 async def checkout(saga: OpenSaga, cart: Sequence[Item], address: Address) -> Receipt:

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
+from agent_shop.services import Money, Receipt, charge, record
 from amends import Guarantee, Saga, Service, not_
-from storefront.services import Money, Receipt, charge, record
 
 
 @dataclass
@@ -23,7 +23,7 @@ class Decision:
     approved: bool
 
 
-agency = Service("examples.Agency", guarantee=Guarantee.BARRIER)
+agency = Service("control_flow.Agency", guarantee=Guarantee.BARRIER)
 
 
 @agency.step

@@ -8,9 +8,9 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
+from agent_shop.services import Address, Item, Money, Receipt, charge, notify, price, reserve, ship
 from amends import SagaClient
 from amends.langgraph import GraphRun, current_saga, run_graph
-from storefront.services import Address, Item, Money, Receipt, charge, notify, price, reserve, ship
 
 
 class Order(TypedDict):

@@ -1,4 +1,4 @@
-"""One process of `make langgraph-demo`: `python -m storefront.demo_graph_worker start|answer ADDRESS CHECKPOINTS`."""
+"""One process of `make langgraph-demo`: `python -m agent_shop.demo_graph_worker start|answer ADDRESS CHECKPOINTS`."""
 
 import asyncio
 import logging
@@ -10,8 +10,8 @@ from typing import Any
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.types import Command
 
+from agent_shop.graph import advance
 from amends import SagaClient
-from storefront.graph import advance
 
 CITIES = {"approved": "Lisbon", "declined": "Lisbon", "shipping-failure": "Atlantis"}
 

@@ -18,5 +18,5 @@ class Migration(migrations.Migration):
                 ("status", models.TextField(default="placed")),
             ],
         ),
-        migrations.RunSQL("INSERT INTO bookshop_book VALUES ('Middlemarch', 10)"),
+        migrations.RunSQL("INSERT INTO django_shop_book VALUES ('Middlemarch', 10)"),
     ]

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from agent_shop.services import Item
 from amends import Committed, Saga
 from amends.testing import Rehearsal, run
-from examples.audit import APPROVED, BOOKINGS, CART, ONE_MACHINE, ORDER, WITH_CAR, Audit, effects
-from examples.checkout import checkout
-from examples.provisioning import Machine, provision
-from examples.trip import Decision, trip
-from storefront.services import Item
+from control_flow.audit import APPROVED, BOOKINGS, CART, ONE_MACHINE, ORDER, WITH_CAR, Audit, effects
+from control_flow.checkout import checkout
+from control_flow.provisioning import Machine, provision
+from control_flow.trip import Decision, trip
 
 
 @dataclass

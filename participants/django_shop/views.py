@@ -8,8 +8,8 @@ from django.urls import path
 from django.views.decorators.http import require_POST
 
 import amends.django
-from bookshop.checkout import Cart, checkout
-from bookshop.models import Order
+from django_shop.checkout import Cart, checkout
+from django_shop.models import Order
 
 
 @require_POST

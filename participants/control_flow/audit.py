@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from agent_shop.database import balances, open_database
+from agent_shop.services import Item, Money, inventory, payments
 from amends import Committed
 from amends.testing import End, FaultMatrix
-from examples.checkout import Cart, checkout, orders
-from examples.provisioning import Machine, cloud, jobs, provision
-from examples.trip import Decision, Trip, agency, trip
-from storefront.database import balances, open_database
-from storefront.services import Item, Money, inventory, payments
+from control_flow.checkout import Cart, checkout, orders
+from control_flow.provisioning import Machine, cloud, jobs, provision
+from control_flow.trip import Decision, Trip, agency, trip
 
 
 @dataclass

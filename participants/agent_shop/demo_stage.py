@@ -1,4 +1,4 @@
-"""Runs the storefront's services and a coordinator for a demo."""
+"""Runs the agent shop's services and a coordinator for a demo."""
 
 import asyncio
 import os
@@ -8,26 +8,26 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, NoReturn
 
+from agent_shop.database import open_database
+from agent_shop.services import SERVICES
 from amends import AmendsError, ParticipantServer, SagaClient
 from amends.v1.saga_pb2 import Saga
 from shop.demo.errors import DemoFailedError
 from shop.demo.stage import Stage, fresh_stage
-from storefront.database import open_database
-from storefront.services import SERVICES
 
 TIMEOUT_S = 120
 
 
 @asynccontextmanager
 async def serving() -> AsyncGenerator[tuple[Stage, SagaClient]]:
-    """Start a coordinator process, and serve the storefront in this one."""
+    """Start a coordinator process, and serve the agent shop in this one."""
     os.environ.pop("LEDGER_URL", None)  # These demos always use a new SQLite ledger.
     async with fresh_stage() as stage:
         await stage.start_coordinator()
-        server = ParticipantServer("storefront", coordinator=stage.address)
+        server = ParticipantServer("agent_shop", coordinator=stage.address)
         for service in SERVICES:
             server.add(service)
-        with open_database(stage.data / "storefront.db"):
+        with open_database(stage.data / "agent_shop.db"):
             async with server, SagaClient(stage.address) as client:
                 yield stage, client
 

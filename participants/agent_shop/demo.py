@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from sqlalchemy import event, func, select
 from sqlalchemy.orm import Session
 
+from agent_shop.database import Entry, balances, sessions
+from agent_shop.demo_stage import TIMEOUT_S, ended_sagas, run_demo, serving
 from amends.v1.saga_pb2 import Saga
 from shop.demo.processes import start_child
 from shop.demo.stage import Stage
-from storefront.database import Entry, balances, sessions
-from storefront.demo_stage import TIMEOUT_S, ended_sagas, run_demo, serving
 
 UNDONE = {"teapot": 0, "cents": 0}  # A zero shows that the step ran and was undone.
 EXPECTED = {
@@ -42,7 +42,7 @@ async def run_agents(stage: Stage) -> None:
     event.listen(sessions, "after_commit", withhold_last_charge)
     environment = {**os.environ, "PYTHONWARNINGS": "ignore::UserWarning"}  # ADK announces its experimental features.
     log = stage.data / "agents.log"
-    agents = start_child("agents", ["storefront.scripted", stage.address], log=log, environment=environment)
+    agents = start_child("agents", ["agent_shop.scripted", stage.address], log=log, environment=environment)
     try:
         await stage.wait_until(is_charged, what="the last charge", timeout_s=TIMEOUT_S)
         stage.kill_coordinator()

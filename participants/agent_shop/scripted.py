@@ -14,7 +14,7 @@ from google.adk.runners import InMemoryRunner
 from google.genai import types
 from pydantic import Field
 
-from storefront.pipeline import order_pipeline
+from agent_shop.pipeline import order_pipeline
 
 
 class ScriptedModel(BaseLlm):

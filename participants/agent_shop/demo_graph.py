@@ -6,11 +6,11 @@ from collections.abc import Mapping
 
 from sqlalchemy import event
 
+from agent_shop.database import balances, sessions
+from agent_shop.demo_stage import TIMEOUT_S, ended_sagas, run_demo, serving
 from amends.v1.saga_pb2 import Saga
 from shop.demo.processes import start_child
 from shop.demo.stage import Stage
-from storefront.database import balances, sessions
-from storefront.demo_stage import TIMEOUT_S, ended_sagas, run_demo, serving
 
 EXPECTED = {  # A zero shows that the step ran and was undone.
     "approved": ("COMMITTED", {"teapot": 2, "cents": 5_000, "parcels": 1, "emails": 1}),
@@ -22,7 +22,7 @@ EXPECTED = {  # A zero shows that the step ran and was undone.
 
 async def run_worker(stage: Stage, action: str, *, exit_code: int) -> None:
     """Run one worker process. It is killed as soon as the service has committed the last order's charge."""
-    command = ["storefront.demo_graph_worker", action, stage.address, str(stage.data / "checkpoints.db")]
+    command = ["agent_shop.demo_graph_worker", action, stage.address, str(stage.data / "checkpoints.db")]
     worker = start_child(f"the {action} worker", command, log=stage.data / f"{action}.log", environment=os.environ)
 
     def kill_if_charged(_: object) -> None:

@@ -10,7 +10,7 @@ from django.db.models import F
 import amends.django
 from amends import Guarantee, Rejected, Saga, Service, current_step
 from amends.http import send
-from bookshop.models import Book, Order
+from django_shop.models import Book, Order
 
 
 @dataclass
@@ -22,8 +22,8 @@ class Cart:
     country: str
 
 
-shop = Service("bookshop.Shop", guarantee=Guarantee.BARRIER)
-payments = Service("bookshop.Payments")
+shop = Service("django_shop.Shop", guarantee=Guarantee.BARRIER)
+payments = Service("django_shop.Payments")
 api = httpx.Client(base_url=settings.PAYMENT_API, trust_env=False)
 
 

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
+from agent_shop.database import PRICES_CENTS
+from agent_shop.services import Item, Money, Receipt, charge, record, reserve
 from amends import Guarantee, Rejected, Saga, Service
-from storefront.database import PRICES_CENTS
-from storefront.services import Item, Money, Receipt, charge, record, reserve
 
 
 @dataclass
@@ -31,7 +31,7 @@ class Email:
     summary: Summary
 
 
-orders = Service("examples.Orders", guarantee=Guarantee.BARRIER)
+orders = Service("control_flow.Orders", guarantee=Guarantee.BARRIER)
 
 
 @orders.step

@@ -5,9 +5,9 @@ from google.adk.models.base_llm import BaseLlm
 from google.adk.tools.tool_context import ToolContext
 from pydantic import BaseModel
 
+from agent_shop.services import Address, Item, charge, price, reserve, send_email, ship
 from amends import SagaClient
 from amends.adk import SagaSequence, saga_stage
-from storefront.services import Address, Item, charge, price, reserve, send_email, ship
 
 
 class Plan(BaseModel):

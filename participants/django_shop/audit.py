@@ -6,7 +6,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from bookshop.payment_api import Charge
+from django_shop.payment_api import Charge
 
 COPIES = 10
 CENTS = 1_200
@@ -23,8 +23,8 @@ class ShopData:
 def read_shop(database: Path) -> ShopData:
     """Read the shop's tables without Django or amends."""
     with closing(sqlite3.connect(database)) as connection:
-        (copies,) = connection.execute("SELECT copies FROM bookshop_book").fetchone()
-        return ShopData(dict(connection.execute("SELECT name, status FROM bookshop_order")), copies)
+        (copies,) = connection.execute("SELECT copies FROM django_shop_book").fetchone()
+        return ShopData(dict(connection.execute("SELECT name, status FROM django_shop_order")), copies)
 
 
 def audit(states: Mapping[str, str], shop: ShopData, charges: Collection[Charge]) -> tuple[list[str], int]:

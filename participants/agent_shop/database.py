@@ -1,4 +1,4 @@
-"""The storefront's data. Its four services share one SQLite file to keep the example short."""
+"""The agent shop's data. Its four services share one SQLite file to keep the example short."""
 
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -13,10 +13,10 @@ import amends.django
 
 
 def main() -> None:
-    os.environ["DJANGO_SETTINGS_MODULE"] = "bookshop.settings"
+    os.environ["DJANGO_SETTINGS_MODULE"] = "django_shop.settings"
     application = get_wsgi_application()
     call_command("migrate", verbosity=0)
-    from bookshop.checkout import payments, shop  # Models need Django to be set up.
+    from django_shop.checkout import payments, shop  # Models need Django to be set up.
 
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     with (

@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 
 from amends import AmendsError, SagaNotFoundError, SyncSagaClient, embedded_address
 from amends.v1.saga_pb2 import Intent, Saga
-from bookshop.audit import CENTS, audit, read_shop
-from bookshop.payment_api import DECLINED_CARD, LOST_REPLY_CARD, PaymentApi, payment_api
+from django_shop.audit import CENTS, audit, read_shop
+from django_shop.payment_api import DECLINED_CARD, LOST_REPLY_CARD, PaymentApi, payment_api
 from shop.demo.errors import DemoFailedError
 from shop.demo.processes import start_child, stop_children
 
@@ -32,9 +32,9 @@ class Application(ExitStack):
         super().__init__()
         url = f"http://127.0.0.1:{api.server_port}"
         environment = {name: value for name, value in os.environ.items() if not name.startswith("AMENDS_")}
-        environment |= {"BOOKSHOP_DATA": str(data), "BOOKSHOP_PAYMENT_API": url}
+        environment |= {"DJANGO_SHOP_DATA": str(data), "DJANGO_SHOP_PAYMENT_API": url}
         self.sagas = self.enter_context(SyncSagaClient(embedded_address(f"sqlite:///{data / 'sagas.db'}")))
-        self.process = start_child("the shop", ["bookshop"], log=data / "shop.log", environment=environment)
+        self.process = start_child("the shop", ["django_shop"], log=data / "shop.log", environment=environment)
         self.callback(stop_children, [self.process])
 
     def url(self) -> str:

@@ -1,11 +1,11 @@
-"""The storefront's function steps. The barrier runs each once per key, and skips the undo of a step that never ran."""
+"""The agent shop's function steps. The barrier runs each once per key, and skips the undo of a step that never ran."""
 
 from dataclasses import dataclass
 
 from sqlalchemy import func, select
 
+from agent_shop.database import INITIAL_STOCK, PRICES_CENTS, Entry, sessions
 from amends import Guarantee, Rejected, Service, barrier, current_step
-from storefront.database import INITIAL_STOCK, PRICES_CENTS, Entry, sessions
 
 
 @dataclass
@@ -39,7 +39,7 @@ class Email:
 
 
 SERVICES = inventory, payments, shipping, mail = [
-    Service(f"storefront.{name}", guarantee=Guarantee.BARRIER) for name in ("Inventory", "Payments", "Shipping", "Mail")
+    Service(f"agent_shop.{name}", guarantee=Guarantee.BARRIER) for name in ("Inventory", "Payments", "Shipping", "Mail")
 ]
 
 
