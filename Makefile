@@ -33,15 +33,38 @@ export BUF_CACHE_DIR := $(CURDIR)/$(VENV)/cache/buf
 export PYRIGHT_PYTHON_CACHE_DIR := $(CURDIR)/$(VENV)/cache/pyright
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
-.PHONY: help
-help: ## Show this help
-	@echo "usage: make TARGET [ARGS=...]"
-	@echo
-	@awk -F ':.*## ' '/^[a-z][a-z-]*:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+##@ Start here
 
 .PHONY: demo
 demo: $(VENV)/.demo-ready ## Run four orders through the example shop and audit the results
 	@$(RUN)/python -m shop.demo $(ARGS)
+
+.PHONY: test
+test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
+	@$(PYTEST) --tier=fast $(ARGS)
+
+.PHONY: check
+check: check-style check-types check-imports check-protos check-fresh check-tidy ## Run all static checks
+	@echo "check: all good"
+
+.PHONY: format
+format: $(VENV)/.ready ## Format the code and apply ruff's fixes
+	@$(RUN)/ruff check --quiet --fix-only
+	@$(RUN)/ruff format --quiet
+
+.PHONY: docs
+docs: $(DOCS_VENV)/.ready ## Build the manual into build/docs; any warning fails the build
+	@PATH="$(CURDIR)/$(DOCS_VENV)/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build $(ARGS)
+
+##@ Examples
+
+.PHONY: examples
+examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
+	@$(RUN)/python -m control_flow
+
+.PHONY: stack-demo
+stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embedded coordinator, and audit them
+	@$(RUN)/python -m django_shop.demo
 
 .PHONY: agent-demo
 agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
@@ -51,17 +74,11 @@ agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and 
 langgraph-demo: $(VENV)/.ready ## Run four orders through a LangGraph graph that waits for approval, and audit them
 	@$(RUN)/python -m agent_shop.demo_graph
 
-.PHONY: stack-demo
-stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embedded coordinator, and audit them
-	@$(RUN)/python -m django_shop.demo
+.PHONY: trace-demo
+trace-demo: $(VENV)/.ready ## Show the traces of a committed, a compensated and a recovered order
+	@$(RUN)/python -m shop.demo.traces $(ARGS)
 
-.PHONY: examples
-examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
-	@$(RUN)/python -m control_flow
-
-.PHONY: test
-test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
-	@$(PYTEST) --tier=fast $(ARGS)
+##@ Tests
 
 .PHONY: test-fast
 test-fast: $(VENV)/.ready ## Run the quick unit and model tests
@@ -72,7 +89,7 @@ test-slow: $(VENV)/.ready ## Run the slow tests, with a fixed sample of each lar
 	@$(PYTEST) --tier=slow $(ARGS)
 
 .PHONY: test-exhaustive
-test-exhaustive: $(VENV)/.ready ## Run what CI leaves out: the rest of the large sweeps, and the longest tests
+test-exhaustive: $(VENV)/.ready ## Run what CI runs only weekly: the rest of the large sweeps, and the longest tests
 	@$(PYTEST) --tier=exhaustive $(ARGS)
 
 .PHONY: test-all
@@ -83,6 +100,10 @@ test-all: $(VENV)/.ready ## Run every test
 test-matrix: $(LOCK_VENV)/.ready ## Test the wheel with the oldest and newest Python, dependencies and PostgreSQL (needs micromamba)
 	@$(LOCK_VENV)/bin/python tools/matrix.py $(ARGS)
 
+.PHONY: conformance
+conformance: $(VENV)/.ready ## Test the ledger, barrier and outbox on every database and session type
+	@$(PYTEST) --suite=conformance $(ARGS)
+
 .PHONY: coverage
 coverage: $(VENV)/.ready ## Run all but the slow tests, and write a coverage report to build/coverage
 	@$(RUN)/coverage erase
@@ -90,13 +111,7 @@ coverage: $(VENV)/.ready ## Run all but the slow tests, and write a coverage rep
 		$(RUN)/coverage combine -q && $(RUN)/coverage html -d build/coverage/html && \
 		echo "coverage: percent=$$($(RUN)/coverage report --format=total)" && exit $$code
 
-.PHONY: conformance
-conformance: $(VENV)/.ready ## Test the ledger, barrier and outbox on every database and session type
-	@$(PYTEST) --suite=conformance $(ARGS)
-
-.PHONY: check
-check: check-style check-types check-imports check-protos check-fresh check-tidy ## Run all static checks
-	@echo "check: all good"
+##@ Static checks
 
 .PHONY: check-style
 check-style: $(VENV)/.ready ## Check lint rules and formatting (ruff)
@@ -129,31 +144,7 @@ check-tidy: | $(if $(filter check,$(MAKECMDGOALS)),check-mypy)
 check-tidy: $(VENV)/.ready ## Check project rules and the SDK's typing examples (tests/static)
 	@$(RUN)/python -m pytest -q tests/static
 
-.PHONY: docs
-docs: $(DOCS_VENV)/.ready ## Build the manual into build/docs; any warning fails the build
-	@PATH="$(CURDIR)/$(DOCS_VENV)/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build $(ARGS)
-
-.PHONY: proto
-proto: $(VENV)/.ready $(PROTO_VENV)/.ready ## Generate Python code and stubs from the protos
-	@$(PROTO_VENV)/bin/python tools/generate.py
-
-.PHONY: proto-go
-proto-go: $(PROTO_VENV)/.ready ## Generate the Go code of participants/go from the protos (needs Go)
-	@$(PROTO_VENV)/bin/python tools/generate_go.py
-
-.PHONY: grpcurl
-grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/grpcurl.md use (needs Go)
-
-.PHONY: go-participant
-go-participant: $(VENV)/.ready ## Build the Go participant for its tests (needs Go)
-	@$(RUN)/python -c 'from tests.support.barrier.go_points import built; print(built())'
-
-.PHONY: nats-server
-nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
-
-.PHONY: trace-demo
-trace-demo: $(VENV)/.ready ## Show the traces of a committed, a compensated and a recovered order
-	@$(RUN)/python -m shop.demo.traces $(ARGS)
+##@ Verification
 
 .PHONY: explore
 explore: $(VENV)/.ready ## Model-check the core on every scenario (slow)
@@ -171,6 +162,14 @@ generated: $(VENV)/.ready ## Run random sagas under random faults on virtual tim
 differential: $(VENV)/.ready ## Compare generated payload classes, values and bindings with plain Python
 	@$(RUN)/python -m tests.verification.differential $(ARGS)
 
+.PHONY: agent-trees
+agent-trees: $(VENV)/.ready ## Run 1,000 seeded ADK agent trees with pauses, failures and restarts
+	@$(RUN)/python -m tests.sdk.adk $(ARGS)
+
+.PHONY: fuzz
+fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to both databases, with and without authentication
+	@$(RUN)/python -m tests.verification.fuzz $(ARGS)
+
 .PHONY: chaos
 chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, then audit (minutes; or ARGS=--short)
 	@$(RUN)/python -m tests.verification.chaos $(ARGS)
@@ -185,18 +184,7 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example 
 planted: $(VENV)/.ready ## Count the planted bugs that the fault matrix finds, and its false alarms
 	@$(RUN)/python -m tests.verification.planted --workers $(WORKERS) $(ARGS)
 
-.PHONY: fuzz
-fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to both databases, with and without authentication
-	@$(RUN)/python -m tests.verification.fuzz $(ARGS)
-
-.PHONY: agent-trees
-agent-trees: $(VENV)/.ready ## Run 1,000 seeded ADK agent trees with pauses, failures and restarts
-	@$(RUN)/python -m tests.sdk.adk $(ARGS)
-
-.PHONY: drain
-drain: $(VENV)/.ready ## Drain COUNT=5000 dead letters with one command at RATE=50 per second
-	@DRAIN_COUNT=$(or $(COUNT),5000) DRAIN_RATE=$(or $(RATE),50) $(RUN)/python -m pytest -q --show-capture=no \
-		--suite=drain -m drain
+##@ Benchmarks
 
 .PHONY: bench
 bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 takes about three minutes instead of nine
@@ -231,10 +219,30 @@ bench-barrier: $(VENV)/.ready ## Measure the barrier: one call with and without 
 bench-telemetry: $(VENV)/.ready ## Measure telemetry overhead with healthy and failing backends
 	@$(RUN)/python -m benchmarks.bench_telemetry $(ARGS)
 
-.PHONY: format
-format: $(VENV)/.ready ## Format the code and apply ruff's fixes
-	@$(RUN)/ruff check --quiet --fix-only
-	@$(RUN)/ruff format --quiet
+.PHONY: drain
+drain: $(VENV)/.ready ## Drain COUNT=5000 dead letters with one command at RATE=50 per second
+	@DRAIN_COUNT=$(or $(COUNT),5000) DRAIN_RATE=$(or $(RATE),50) $(RUN)/python -m pytest -q --show-capture=no \
+		--suite=drain -m drain
+
+##@ Build and maintenance
+
+.PHONY: proto
+proto: $(VENV)/.ready $(PROTO_VENV)/.ready ## Generate Python code and stubs from the protos
+	@$(PROTO_VENV)/bin/python tools/generate.py
+
+.PHONY: proto-go
+proto-go: $(PROTO_VENV)/.ready ## Generate the Go code of participants/go from the protos (needs Go)
+	@$(PROTO_VENV)/bin/python tools/generate_go.py
+
+.PHONY: go-participant
+go-participant: $(VENV)/.ready ## Build the Go participant for its tests (needs Go)
+	@$(RUN)/python -c 'from tests.support.barrier.go_points import built; print(built())'
+
+.PHONY: grpcurl
+grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/grpcurl.md use (needs Go)
+
+.PHONY: nats-server
+nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
 
 .PHONY: lock
 lock: $(LOCK_VENV)/.ready ## Update the lock files for all supported Python versions (needs PyPI)
@@ -244,6 +252,12 @@ lock: $(LOCK_VENV)/.ready ## Update the lock files for all supported Python vers
 clean: ## Remove all build output, caches and virtual environments
 	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) $(BENCH_VENV) .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+.PHONY: help
+help: ## Show this help
+	@echo "usage: make TARGET [ARGS=...]"
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } \
+		/^[a-z][a-z-]*:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 GRPCURL_VERSION := v1.9.3
 RESTATE_VERSION := 1.8.1

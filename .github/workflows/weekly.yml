@@ -1,0 +1,34 @@
+name: Weekly
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  weekly:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [exhaustive, matrix]
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    # .ci/run installs Debian packages. Ubuntu ships Chromium only as a snap.
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # The compatibility tests run earlier releases from the history.
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: participants/go/go.mod
+          cache: false
+      # The matrix takes the newest Python and the oldest PostgreSQL from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.stage == 'matrix'
+        with:
+          init-shell: none
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run ${{ matrix.stage }}
