@@ -26,7 +26,8 @@ from amends_coordinator.engine.registry.embedded_registry import EmbeddedRegistr
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
+from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
+from amends_coordinator.grpc_api.server import Api, ApiServer
 from amends_coordinator.logger import get_logger
 from amends_coordinator.participants_file import DeclaredParticipants, read_participants
 from amends_coordinator.ports.ledger import LedgerError
@@ -119,8 +120,8 @@ class Coordinator:
             settings=_engine_settings(settings),
             node=self.node,
         )
-        self._api = Api(
-            replace(api_settings(settings, security), development=on_event is not None),
+        dependencies = ApiDependencies(
+            settings=replace(api_settings(settings, security), development=on_event is not None),
             runner=self._engine,
             commands=self._engine.commands,
             ledger=ledger,
@@ -130,6 +131,7 @@ class Coordinator:
             clock=clock,
             telemetry=telemetry,
         )
+        self._api = Api(dependencies)
 
     async def start(self) -> int:
         """Open the ledger, serve requests and return the port.

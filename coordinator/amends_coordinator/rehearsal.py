@@ -30,7 +30,7 @@ from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api.handlers import RequestTracker
+from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
 from amends_coordinator.grpc_api.server import all_handlers
 from amends_coordinator.ledger.memory.ledger import MemoryStore
 from amends_coordinator.ledger.memory.watched import LedgerWrite, WatchedLedger
@@ -206,8 +206,12 @@ class RehearsedCoordinator:
             node=NodeId(node),
             detects_pauses=False,  # Virtual time has none, and the samples would be most of a run's timers.
         )
-        self.handlers = all_handlers(
-            tracker=RequestTracker(),
+        dependencies = ApiDependencies(
+            settings=ApiSettings(
+                ledger_name=ledger_name,
+                payload_limit_bytes=limit_bytes,
+                saga_limit_bytes=engine_settings.saga_limit_bytes,
+            ),
             runner=self._engine,
             commands=self._engine.commands,
             ledger=self._ledger,
@@ -219,10 +223,8 @@ class RehearsedCoordinator:
             catalog=catalog,
             clock=clock,
             telemetry=telemetry,
-            ledger_name=ledger_name,
-            payload_limit_bytes=limit_bytes,
-            saga_limit_bytes=engine_settings.saga_limit_bytes,
         )
+        self.handlers = all_handlers(dependencies)
         """The gRPC handlers of the public API."""
         self._running: asyncio.Task[None] | None = None
 

@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-import sys
-from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -17,15 +14,12 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from amends._shared.tls.files import METADATA_OPTIONS
 from amends._shared.tracing import untraced
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
-from amends_coordinator.grpc_api.access import AccessControl, AccessRules
+from amends_coordinator.grpc_api.access import AccessControl
 from amends_coordinator.grpc_api.errors import status_of, to_status
-from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, reading_in_turn, service_handler
+from amends_coordinator.grpc_api.handlers import reading_in_turn, service_handler
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
-from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
-from amends_coordinator.grpc_api.message_budget import RequestBudget
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
-from amends_coordinator.grpc_api.response_size import unstated_limit_bytes
 from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
 from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
 from amends_coordinator.grpc_api.servicers.reading import SagaReader
@@ -33,7 +27,6 @@ from amends_coordinator.grpc_api.servicers.registry_service import RegistryServi
 from amends_coordinator.grpc_api.servicers.saga_service import SagaService
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
 from amends_coordinator.grpc_api.servicers.starting import StartHandler
-from amends_coordinator.grpc_api.trace_context import PROPAGATORS
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 
 if TYPE_CHECKING:
@@ -41,16 +34,9 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import ServiceDescriptor
 
-    from amends_coordinator.core.tracing import Sampling
-    from amends_coordinator.definitions.catalog import Catalog
-    from amends_coordinator.engine.registry.registry import Registry
-    from amends_coordinator.engine.registry.static_participants import StaticParticipants
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.servicers.start_stream import Admit
-    from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.engine import SagaCommands, SagaRunner
-    from amends_coordinator.ports.ledger import Ledger
-    from amends_coordinator.ports.telemetry import Telemetry
 
 SAGA_SERVICE: ServiceDescriptor = saga_service_pb2.DESCRIPTOR.services_by_name["SagaService"]
 REGISTRY_SERVICE: ServiceDescriptor = registry_service_pb2.DESCRIPTOR.services_by_name["RegistryService"]
@@ -84,71 +70,17 @@ class CannotListenError(Exception):
     """The server cannot bind its address."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ApiSettings:
-    """The settings that the API uses. Port 0 picks a free port. A `unix_address` replaces the host and port."""
-
-    host: str
-    port: int
-    ledger_name: str
-    payload_limit_bytes: int
-    saga_limit_bytes: int = 64 << 20
-    max_running_bytes: int = sys.maxsize
-    default_response_limit_bytes: int | None = None
-    propagators: frozenset[str] = PROPAGATORS
-    unix_address: str = ""
-    sampling: Sampling | None = None
-    development: bool = False
-    health_port: int = 0
-    shares_ports: bool = False
-    credentials: grpc.ServerCredentials | None = None
-    access: AccessRules = field(default_factory=AccessRules)
-
-
 class Api:
     """The services of one incarnation. `ApiServer.attach` serves them."""
 
-    def __init__(  # noqa: PLR0913 - keyword-only dependencies
-        self,
-        settings: ApiSettings,
-        *,
-        runner: SagaRunner,
-        commands: SagaCommands,
-        ledger: Ledger,
-        registry: Registry,
-        statics: StaticParticipants,
-        catalog: Catalog,
-        clock: Clock,
-        telemetry: Telemetry,
-    ) -> None:
-        self.tracker = RequestTracker()
-        boundary = RequestBoundary(self.tracker, telemetry, large_requests=RequestBudget(settings.max_running_bytes))
-        self.boundary = boundary
-        self.access = AccessControl(
-            settings.access, ledger=ledger, boundary=boundary, sagas=runner.clients, clock=clock
-        )
-        handlers = all_handlers(
-            tracker=self.tracker,
-            admit=self.access.admit_batched,
-            runner=runner,
-            commands=commands,
-            ledger=ledger,
-            registry=registry,
-            statics=statics,
-            catalog=catalog,
-            clock=clock,
-            telemetry=telemetry,
-            ledger_name=settings.ledger_name,
-            payload_limit_bytes=settings.payload_limit_bytes,
-            saga_limit_bytes=settings.saga_limit_bytes,
-            large_requests=boundary.large_requests,
-            default_response_limit_bytes=settings.default_response_limit_bytes,
-            propagators=settings.propagators,
-            sampling=settings.sampling,
-            development=settings.development,
-        )
+    def __init__(self, dependencies: ApiDependencies) -> None:
+        self.boundary = dependencies.boundary
+        self.tracker = self.boundary.tracker
+        rules, ledger, sagas = dependencies.settings.access, dependencies.ledger, dependencies.runner.clients
+        self.access = AccessControl(rules, ledger=ledger, boundary=self.boundary, sagas=sagas, clock=dependencies.clock)
+        handlers = all_handlers(dependencies, admit=self.access.admit_batched)
         names = [service.full_name for service in PUBLIC_SERVICES]
-        types = KnownTypes(own_files(SERVED_FILES), registry=registry, ledger=ledger)
+        types = KnownTypes(own_files(SERVED_FILES), registry=dependencies.registry, ledger=ledger)
         self.handlers = (*handlers, *Reflection((*names, HEALTH_SERVICE), types).handlers())
 
 
@@ -288,78 +220,22 @@ def _explain_bind_error(error: OSError, host: str, port: int) -> str:
     return f"can't listen on port {port} of {host} ({error.strerror}); choose another address (AMENDS_HOST)"
 
 
-def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
-    *,
-    tracker: RequestTracker,
-    runner: SagaRunner,
-    commands: SagaCommands,
-    ledger: Ledger,
-    registry: Registry,
-    statics: StaticParticipants,
-    catalog: Catalog,
-    clock: Clock,
-    telemetry: Telemetry,
-    ledger_name: str,
-    payload_limit_bytes: int,
-    saga_limit_bytes: int,
-    large_requests: RequestBudget | None = None,
-    default_response_limit_bytes: int | None = None,
-    propagators: frozenset[str] = PROPAGATORS,
-    sampling: Sampling | None = None,
-    development: bool = False,
-    admit: Admit | None = None,
-) -> Sequence[grpc.GenericRpcHandler]:
+def all_handlers(dependencies: ApiDependencies, *, admit: Admit | None = None) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
-    definitions = KnownDefinitions(ledger=ledger, catalog=catalog, check_plan=registry.check_plan)
     starts = StartHandler(
-        registry=registry,
-        propagators=propagators,
-        runner=runner,
-        ledger=ledger,
-        definitions=definitions,
-        payload_limit_bytes=payload_limit_bytes,
+        registry=dependencies.registry,
+        propagators=dependencies.settings.propagators,
+        runner=dependencies.runner,
+        ledger=dependencies.ledger,
+        definitions=dependencies.definitions,
+        payload_limit_bytes=dependencies.settings.payload_limit_bytes,
     )
-    unstated_limit = partial(unstated_limit_bytes, default_response_limit_bytes, ledger)
-    boundary = RequestBoundary(tracker, telemetry, unstated_limit, large_requests or RequestBudget(sys.maxsize))
-    reader = SagaReader(
-        runner=runner,
-        ledger=ledger,
-        definitions=definitions,
-        ledger_name=ledger_name,
-        saga_limit_bytes=saga_limit_bytes,
-        unstated_limit_bytes=boundary.unstated_limit_bytes,
-        sampling=sampling,
-    )
-    client_driven = ClientDrivenService(
-        reader=reader,
-        sagas=runner.clients,
-        definitions=definitions,
-        registry=registry,
-        clock=clock,
-        ledger_name=ledger_name,
-        payload_limit_bytes=payload_limit_bytes,
-        propagators=propagators,
-    )
-    limit = payload_limit_bytes
-    sagas = SagaService(
-        payload_limit_bytes=limit,
-        reader=reader,
-        commands=commands,
-        ledger=ledger,
-        registry=registry,
-        definitions=definitions,
-        starts=starts,
-        client_driven=client_driven,
-        clock=clock,
-    )
-    operators = OperatorService(commands=commands, ledger=ledger, definitions=definitions, payload_limit_bytes=limit)
-    participants = RegistryService(
-        registry=registry, statics=statics, payload_limit_bytes=limit, development=development
-    )
-    streams = StartStreams(starts, boundary, client_driven=client_driven, admit=admit).handler()
-    return [*_public_handlers(boundary, sagas, participants, operators), streams]
-
-
-def _public_handlers(boundary: RequestBoundary, *servicers: object) -> list[grpc.GenericRpcHandler]:
-    pairs = zip(PUBLIC_SERVICES, servicers, strict=True)
-    return [service_handler(service, servicer, boundary) for service, servicer in pairs]
+    reader = SagaReader(dependencies)
+    client_driven = ClientDrivenService(dependencies, reader)
+    boundary = dependencies.boundary
+    return [
+        service_handler(SAGA_SERVICE, SagaService(dependencies, reader, starts, client_driven), boundary),
+        service_handler(REGISTRY_SERVICE, RegistryService(dependencies), boundary),
+        service_handler(OPERATOR_SERVICE, OperatorService(dependencies), boundary),
+        StartStreams(starts, boundary, client_driven=client_driven, admit=admit).handler(),
+    ]

@@ -25,7 +25,8 @@ from amends_coordinator.engine.execution.lease import Lease
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
+from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
+from amends_coordinator.grpc_api.server import Api, ApiServer
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1 import scenario_pb2
@@ -113,8 +114,8 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     verbs = CommandRunner(around, SystemIds(), nudge=nudged.append)
     runner = FakeRunner(ledger=ledger, catalog=catalog, clock=clock, ids=SystemIds(), node=node)
     settings = ApiSettings(host="127.0.0.1", port=0, ledger_name="staging", payload_limit_bytes=PAYLOAD_LIMIT_BYTES)
-    api = Api(
-        settings,
+    dependencies = ApiDependencies(
+        settings=settings,
         runner=runner,
         commands=verbs,
         ledger=ledger,
@@ -127,6 +128,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         clock=clock,
         telemetry=Telemetry(),
     )
+    api = Api(dependencies)
     server = ApiServer(settings)
     port = server.bind()
     await server.attach(api)

@@ -15,8 +15,9 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.grpc_api.dependencies import ApiSettings
 from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler
-from amends_coordinator.grpc_api.server import PUBLIC_SERVICES, SAGA_SERVICE, ApiServer, ApiSettings, CannotListenError
+from amends_coordinator.grpc_api.server import PUBLIC_SERVICES, SAGA_SERVICE, ApiServer, CannotListenError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.coordinator.grpc_api.conftest import start_request
 from tests.support.api.refusals import refused

@@ -14,6 +14,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.engine import watch
 from amends_coordinator.engine.commands import CommandRunner
 from amends_coordinator.grpc_api import message_budget, read_queue, server
+from amends_coordinator.grpc_api.dependencies import ApiSettings
 from amends_coordinator.grpc_api.message_budget import LONGEST_READ_S, UNREAD_COUNT, MessageBudget, RequestBudget
 from amends_coordinator.grpc_api.servicers import saga_service
 from amends_coordinator.ports.ledger import StoredSaga
@@ -51,7 +52,7 @@ def test_stalled_uploads_delay_a_request_by_a_constant_at_most(peers, delay_s):
 
 def test_flow_control_windows_may_grow():
     """With fixed windows, heartbeats queue behind uploads on a distant link."""
-    settings = server.ApiSettings(host="", port=0, ledger_name="", payload_limit_bytes=1)
+    settings = ApiSettings(host="", port=0, ledger_name="", payload_limit_bytes=1)
     assert dict(server._options(settings)).get("grpc.http2.bdp_probe", 1)
 
 

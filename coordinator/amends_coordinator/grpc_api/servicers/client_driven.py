@@ -49,12 +49,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import AddedStep
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.definitions.protobuf.participant_types import TypeSource
-    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
-    from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.servicers.reading import SagaReader
-    from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.engine import ClientSagas
     from amends_coordinator.ports.ledger import StoredSaga
 
 DEFAULT_NAME = "saga"
@@ -86,10 +83,10 @@ _StepRequest: TypeAlias = pb.ExecuteStepRequest | pb.AnnounceStepRequest | pb.Co
 class TemplateCache:
     """Resolves and stores each template once. Entries expire when a participant's descriptors change."""
 
-    def __init__(self, *, definitions: KnownDefinitions, registry: Registry, clock: Clock) -> None:
-        self._definitions = definitions
-        self._registry = registry
-        self._clock = clock
+    def __init__(self, dependencies: ApiDependencies) -> None:
+        self._definitions = dependencies.definitions
+        self._registry = dependencies.registry
+        self._clock = dependencies.clock
         self._announced: tuple[TypeSource, ...] = ()
         self._cache: LRUCache[bytes, StoredDefinition] = LRUCache(CACHED_TEMPLATES)
         self._resolving = asyncio.Lock()
@@ -150,26 +147,15 @@ class TemplateCache:
 class ClientDrivenService:
     """See saga_service.proto for each method's contract."""
 
-    def __init__(
-        self,
-        *,
-        sagas: ClientSagas,
-        reader: SagaReader,
-        definitions: KnownDefinitions,
-        registry: Registry,
-        clock: Clock,
-        ledger_name: str,
-        payload_limit_bytes: int,
-        propagators: frozenset[str],
-    ) -> None:
-        self._sagas = sagas
+    def __init__(self, dependencies: ApiDependencies, reader: SagaReader) -> None:
+        self._sagas = dependencies.runner.clients
         self._reader = reader
-        self._definitions = definitions
-        self._templates = TemplateCache(definitions=definitions, registry=registry, clock=clock)
-        self._clock = clock
-        self._ledger_name = ledger_name
-        self._limit_bytes = payload_limit_bytes
-        self._propagators = propagators
+        self._definitions = dependencies.definitions
+        self._templates = TemplateCache(dependencies)
+        self._clock = dependencies.clock
+        self._ledger_name = dependencies.settings.ledger_name
+        self._limit_bytes = dependencies.settings.payload_limit_bytes
+        self._propagators = dependencies.settings.propagators
 
     async def OpenSaga(self, request: pb.OpenSagaRequest, context: Origin) -> pb.OpenSagaResponse | bytes:
         checks = Checks()

@@ -44,11 +44,10 @@ if TYPE_CHECKING:
 
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
-    from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.validation import Checks
-    from amends_coordinator.ports.engine import SagaCommands
-    from amends_coordinator.ports.ledger import FoundLetter, Ledger, StoredSaga
+    from amends_coordinator.ports.ledger import FoundLetter, StoredSaga
 
 
 HOLD_LIMIT = 1_000
@@ -57,13 +56,11 @@ HOLD_LIMIT = 1_000
 class OperatorService:
     """See operator_service.proto for each method's contract."""
 
-    def __init__(
-        self, *, commands: SagaCommands, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
-    ) -> None:
-        self._commands = commands
-        self._ledger = ledger
-        self._definitions = definitions
-        self._payload_limit_bytes = payload_limit_bytes
+    def __init__(self, dependencies: ApiDependencies) -> None:
+        self._commands = dependencies.commands
+        self._ledger = dependencies.ledger
+        self._definitions = dependencies.definitions
+        self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
 
     async def ListDeadLetters(self, request: pb.ListDeadLettersRequest, _: Context) -> pb.ListDeadLettersResponse:
         checks = Checks()

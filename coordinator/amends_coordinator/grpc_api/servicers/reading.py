@@ -32,7 +32,7 @@ from amends_coordinator.grpc_api.validation import Checks
 from amends_coordinator.ports.engine import UnknownSagaError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator
 
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.message import Message
@@ -40,12 +40,10 @@ if TYPE_CHECKING:
     from amends.v1.saga_pb2 import Intent as IntentMessage
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.core.tracing import Sampling
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
-    from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
-    from amends_coordinator.ports.engine import SagaRunner
-    from amends_coordinator.ports.ledger import Ledger, StoredSaga
+    from amends_coordinator.ports.ledger import StoredSaga
 
 SHARED_BYTES = 16 << 10
 """The watchers of a saga share any larger message."""
@@ -60,26 +58,16 @@ _STEP = re.compile(r"[a-z][a-z0-9_]{0,63}(\.(0|[1-9][0-9]{0,2}))?")
 class SagaReader:
     """See saga_service.proto for each method's contract."""
 
-    def __init__(
-        self,
-        *,
-        runner: SagaRunner,
-        ledger: Ledger,
-        definitions: KnownDefinitions,
-        ledger_name: str,
-        saga_limit_bytes: int,
-        unstated_limit_bytes: Callable[[], int],
-        sampling: Sampling | None = None,
-    ) -> None:
-        self._runner = runner
-        self._sampling = sampling
-        self._ledger = ledger
-        self._definitions = definitions
-        self._ledger_name = ledger_name
-        self._saga_limit_bytes = saga_limit_bytes
-        self._unstated_limit_bytes = unstated_limit_bytes
+    def __init__(self, dependencies: ApiDependencies) -> None:
+        self._runner = dependencies.runner
+        self._sampling = dependencies.settings.sampling
+        self._ledger = dependencies.ledger
+        self._definitions = dependencies.definitions
+        self._ledger_name = dependencies.settings.ledger_name
+        self._saga_limit_bytes = dependencies.settings.saga_limit_bytes
+        self._unstated_limit_bytes = dependencies.boundary.unstated_limit_bytes
         self._budget = MessageBudget()
-        self._queue = ReadQueue(self._budget, ledger)
+        self._queue = ReadQueue(self._budget, self._ledger)
         self._watched: LRUCache[tuple[object, ...], bytes] = LRUCache(DEFAULT_LIMIT_BYTES, getsizeof=len)
 
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:

@@ -25,8 +25,7 @@ from amends_coordinator.grpc_api.validation import NAME, Checks, InvalidRequestE
 
 if TYPE_CHECKING:
     from amends_coordinator.engine.registry.announcements import Announced
-    from amends_coordinator.engine.registry.registry import Registry
-    from amends_coordinator.engine.registry.static_participants import StaticParticipants
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.ports.ledger import AuditEntry
 
@@ -36,13 +35,11 @@ _INSTANCE_EXAMPLE = "3f6c1c2e-7d0b-4f0e-9f4e-1f3a5b7c9d11"
 class RegistryService:
     """See registry_service.proto for each method's contract."""
 
-    def __init__(
-        self, *, registry: Registry, statics: StaticParticipants, payload_limit_bytes: int, development: bool = False
-    ) -> None:
-        self._development = development
-        self._registry = registry
-        self._statics = statics
-        self._payload_limit_bytes = payload_limit_bytes
+    def __init__(self, dependencies: ApiDependencies) -> None:
+        self._development = dependencies.settings.development
+        self._registry = dependencies.registry
+        self._statics = dependencies.statics
+        self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
 
     async def RegisterParticipant(
         self, request: pb.RegisterParticipantRequest, _: Context

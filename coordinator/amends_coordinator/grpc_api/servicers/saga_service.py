@@ -39,41 +39,31 @@ from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 if TYPE_CHECKING:
     from amends.v1 import saga_definition_pb2
     from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes
-    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
-    from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
     from amends_coordinator.grpc_api.servicers.reading import SagaReader
     from amends_coordinator.grpc_api.servicers.starting import StartHandler
-    from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.engine import SagaCommands
-    from amends_coordinator.ports.ledger import Ledger
 
 
 class SagaService:
     """See saga_service.proto for each method's contract."""
 
-    def __init__(  # noqa: PLR0913 - keyword-only dependencies
+    def __init__(
         self,
-        *,
+        dependencies: ApiDependencies,
         reader: SagaReader,
-        commands: SagaCommands,
-        ledger: Ledger,
-        registry: Registry,
-        definitions: KnownDefinitions,
         starts: StartHandler,
         client_driven: ClientDrivenService,
-        clock: Clock,
-        payload_limit_bytes: int,
     ) -> None:
-        self._commands = commands
-        self._ledger = ledger
-        self._registry = registry
-        self._definitions = definitions
+        self._commands = dependencies.commands
+        self._ledger = dependencies.ledger
+        self._registry = dependencies.registry
+        self._definitions = dependencies.definitions
         self._starts = starts
-        self._participant_filter = ParticipantFilter(ledger=ledger, registry=registry)
-        self._clock = clock
-        self._payload_limit_bytes = payload_limit_bytes
+        self._participant_filter = ParticipantFilter(ledger=self._ledger, registry=self._registry)
+        self._clock = dependencies.clock
+        self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
         self._resolving = asyncio.Lock()
         self.GetSaga = reader.GetSaga
         self.GetSagaPayload = reader.GetSagaPayload

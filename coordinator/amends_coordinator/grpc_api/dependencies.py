@@ -1,0 +1,73 @@
+"""The settings and dependencies that all servicers of a node share."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+
+from amends_coordinator.grpc_api.access import AccessRules
+from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker
+from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+from amends_coordinator.grpc_api.message_budget import RequestBudget
+from amends_coordinator.grpc_api.response_size import unstated_limit_bytes
+from amends_coordinator.grpc_api.trace_context import PROPAGATORS
+
+if TYPE_CHECKING:
+    import grpc
+
+    from amends_coordinator.core.tracing import Sampling
+    from amends_coordinator.definitions.catalog import Catalog
+    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.engine.registry.static_participants import StaticParticipants
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.engine import SagaCommands, SagaRunner
+    from amends_coordinator.ports.ledger import Ledger
+    from amends_coordinator.ports.telemetry import Telemetry
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ApiSettings:
+    """The settings that the API uses. Port 0 picks a free port. A `unix_address` replaces the host and port."""
+
+    host: str = "127.0.0.1"
+    port: int = 0
+    ledger_name: str
+    payload_limit_bytes: int
+    saga_limit_bytes: int = 64 << 20
+    max_running_bytes: int = sys.maxsize
+    default_response_limit_bytes: int | None = None
+    propagators: frozenset[str] = PROPAGATORS
+    unix_address: str = ""
+    sampling: Sampling | None = None
+    development: bool = False
+    health_port: int = 0
+    shares_ports: bool = False
+    credentials: grpc.ServerCredentials | None = None
+    access: AccessRules = field(default_factory=AccessRules)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiDependencies:
+    """What the servicers need from one incarnation."""
+
+    settings: ApiSettings
+    runner: SagaRunner
+    commands: SagaCommands
+    ledger: Ledger
+    registry: Registry
+    statics: StaticParticipants
+    catalog: Catalog
+    clock: Clock
+    telemetry: Telemetry
+
+    @cached_property
+    def definitions(self) -> KnownDefinitions:
+        return KnownDefinitions(ledger=self.ledger, catalog=self.catalog, check_plan=self.registry.check_plan)
+
+    @cached_property
+    def boundary(self) -> RequestBoundary:
+        unstated_limit = partial(unstated_limit_bytes, self.settings.default_response_limit_bytes, self.ledger)
+        large_requests = RequestBudget(self.settings.max_running_bytes)
+        return RequestBoundary(RequestTracker(), self.telemetry, unstated_limit, large_requests)
