@@ -1,4 +1,8 @@
-"""Estimates how much memory a loaded saga takes. The ledger applies the same estimate to a saga's rows."""
+"""The ceilings of a node's caches, and estimates of a saga's size. `engine.memory` explains the other limits.
+
+The ceilings are fixed, and are not part of `AMENDS_MAX_RUNNING_BYTES`. A cache that only counts its entries keeps that
+limit beside its code.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,25 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import AddedStep
     from amends_coordinator.core.model.saga import Saga
 
+LAST_WRITES_BYTES = 64 << 20  # the sagas of the ledger's last writes, to recognize a resend
+ACKNOWLEDGED_WRITES_BYTES = 16 << 20  # above this, that cache drops the writes whose commit was acknowledged
+RECENT_SAGAS_BYTES = 32 << 20  # sagas that are getting commands
+ENDED_SAGA_COUNT, ENDED_SAGA_BYTES = 1_000, 32 << 10  # sagas that just ended, and the size of each
+QUEUED_READS_BYTES = 16 << 20  # sagas whose reads wait for a reservation; the last one may exceed it
+WATCH_MESSAGES_BYTES = 4 << 20  # serialized messages that the watchers of a saga share
+DESCRIPTOR_CACHE_BYTES = 32 << 20  # descriptors that client-driven steps name by digest
+TOKEN_CACHE_BYTES = 16 << 20  # verified JWTs
+PARSE_CACHE_BYTES = 4 << 20  # parsed payloads, by serialized size; they take several times as much memory
+RESOLVE_CACHE_BYTES = 512 << 10  # resolved definitions, by serialized size
+
 ROW_BYTES = 1_280
-"""About what an intent, a dead letter or a client's step takes without its payloads."""
+"""About what an intent, a dead letter or a client's step takes in memory, without its payloads."""
+
+SERIALIZED_ROW_BYTES = 400
+"""About what an intent or a dead letter takes in a response, without its payloads and the letter's error."""
+
+LISTED_LETTER_BYTES = 1_024
+"""What a dead letter counts towards a page of sagas, whose size is estimated before its letters are read."""
 
 LARGE_BYTES = 64 << 10
 """A saga above this size is large. Large sagas have their own share of memory, so small ones never wait for them."""

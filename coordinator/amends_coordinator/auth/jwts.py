@@ -19,6 +19,7 @@ from amends._shared.threads import to_thread
 from amends._shared.tls.files import CredentialsError, WatchedFiles
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
 from amends_coordinator.logger import get_logger
+from amends_coordinator.sizes import TOKEN_CACHE_BYTES
 
 _log = get_logger("amends.auth")
 
@@ -33,7 +34,6 @@ MIN_REFRESH_S = 1.0  # limits the fetches that tokens with unknown key ids can c
 REFRESH_S = 300.0
 MAX_KEY_AGE_S = 3_600.0  # how long keys stay valid while the URL fails
 JWKS_LIMIT_BYTES = 1 << 20
-CACHE_BYTES = 16 << 20
 
 _UNKNOWN_KEY = "the JWT is not signed by a known key"
 _PROBLEMS: dict[type[Exception], str] = {
@@ -58,7 +58,7 @@ class KeySet:
 
     def __init__(self, source: str, content: bytes) -> None:
         self.keys: list[jwt.PyJWK] = []
-        self.verified: LRUCache[str, Claims] = LRUCache(CACHE_BYTES, lambda claims: claims.token_bytes)
+        self.verified: LRUCache[str, Claims] = LRUCache(TOKEN_CACHE_BYTES, lambda claims: claims.token_bytes)
         try:
             for data in json.loads(content)["keys"]:
                 self._add(data)

@@ -1,7 +1,7 @@
 """Queues large reads without keeping a saga in memory for each of them.
 
 Even an outline has the saga's whole input and output. Queued reads of one version therefore share one copy, and only
-`KEPT_BYTES` of such copies are kept. The other reads load their saga again when their turn comes.
+`QUEUED_READS_BYTES` of such copies are kept. The other reads load their saga again when their turn comes.
 """
 
 from __future__ import annotations
@@ -11,17 +11,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
-from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES
+from amends_coordinator.grpc_api.message_budget import SMALL_BYTES
 from amends_coordinator.grpc_api.saga_encoding import approximate_bytes
 from amends_coordinator.ports.ledger import LedgerUnavailableError
+from amends_coordinator.sizes import QUEUED_READS_BYTES
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.grpc_api.message_budget import MessageBudget, Turn
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
 
-KEPT_BYTES = CAPACITY_BYTES
-"""No further saga is kept once the kept ones total this size."""
 
 RELOAD_DELAY_S = 1.0
 
@@ -62,7 +61,7 @@ class ReadQueue:
                 self._kept_bytes -= self._kept.pop(key).size_bytes
 
     def _keep(self, key: tuple[object, ...], stored: StoredSaga) -> _Kept | None:
-        if key not in self._kept and self._kept_bytes < KEPT_BYTES:
+        if key not in self._kept and self._kept_bytes < QUEUED_READS_BYTES:
             kept = self._kept[key] = _Kept(stored, approximate_bytes(stored.saga))
             self._kept_bytes += kept.size_bytes
         return self._kept.get(key)

@@ -24,6 +24,7 @@ from amends_coordinator.grpc_api.response_size import (
     omit,
     parts_with_value,
 )
+from amends_coordinator.sizes import SERIALIZED_ROW_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.ports.ledger import StoredSaga
 
-ROW_BYTES = 400
-"""The typical size of an intent or a dead letter without its payloads."""
 
 OUTLINE_STEP_BYTES = 4_096
 """An outline keeps an intent's payloads up to this size. It rounds other sizes, so they reveal no redacted length."""
@@ -77,7 +76,7 @@ class _Part(NamedTuple):
 
 def approximate_bytes(saga: Saga) -> int:
     """Return about how large the saga is in a response."""
-    return saga.payload_bytes + ROW_BYTES * len(saga.intents) + _letter_bytes(saga)
+    return saga.payload_bytes + SERIALIZED_ROW_BYTES * len(saga.intents) + _letter_bytes(saga)
 
 
 def summary_bytes(saga: Saga) -> int:
@@ -86,7 +85,7 @@ def summary_bytes(saga: Saga) -> int:
 
 
 def _letter_bytes(saga: Saga) -> int:
-    return sum(ROW_BYTES + len(each.last_error) + len(each.report or b"") for each in saga.dead_letters)
+    return sum(SERIALIZED_ROW_BYTES + len(each.last_error) + len(each.report or b"") for each in saga.dead_letters)
 
 
 class SagaEncoder:

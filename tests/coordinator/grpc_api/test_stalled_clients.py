@@ -105,7 +105,7 @@ async def test_queued_reads_do_not_each_keep_their_saga(tmp_path, monkeypatch, k
     async with in_process_coordinator(tmp_path) as coordinator:
         for saga_id in ids:
             await coordinator.client.start(copies(0), given, saga_id=saga_id)
-        monkeypatch.setattr(read_queue, "KEPT_BYTES", 1)
+        monkeypatch.setattr(read_queue, "QUEUED_READS_BYTES", 1)
         monkeypatch.setattr(MessageBudget, "reserve", blocked)
         reads = asyncio.gather(*(READS[kind](coordinator.sagas, saga_id) for saga_id in ids * 3))
         await eventually(lambda: len(queued) == 9, what="all reads are queued")

@@ -88,7 +88,7 @@ def test_large_reads_have_the_limits_of_the_code():
         message_budget.SMALL_BYTES,
         message_budget.CAPACITY_BYTES,
         message_budget.LONGEST_TURN_S,
-        read_queue.KEPT_BYTES,
+        read_queue.QUEUED_READS_BYTES,
     ]
 
 

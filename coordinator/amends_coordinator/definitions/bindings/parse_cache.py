@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
+from amends_coordinator.sizes import PARSE_CACHE_BYTES
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -16,10 +18,10 @@ if TYPE_CHECKING:
 MIN_CACHED_BYTES = 256
 """A smaller payload is parsed faster than it is found."""
 
-CACHE_BYTES = 4 << 20
-"""The limit on the serialized size of all cached payloads. A parsed payload takes several times as much memory."""
 
-_cache = LRUCache[tuple[object, bool, bytes], "tuple[Message, int]"](CACHE_BYTES, getsizeof=lambda entry: entry[1])
+_cache = LRUCache[tuple[object, bool, bytes], "tuple[Message, int]"](
+    PARSE_CACHE_BYTES, getsizeof=lambda entry: entry[1]
+)
 _lock = Lock()
 
 
@@ -32,7 +34,7 @@ def with_cache(
     """
 
     def parse_once(payload: bytes) -> Message:
-        if not MIN_CACHED_BYTES <= len(payload) <= CACHE_BYTES:
+        if not MIN_CACHED_BYTES <= len(payload) <= PARSE_CACHE_BYTES:
             return parse(payload)
         with _lock:
             found = _cache.get((kind, is_response, payload))

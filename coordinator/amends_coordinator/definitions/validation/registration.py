@@ -64,6 +64,7 @@ from amends_coordinator.definitions.validation.templates import (
     sort_bindings,
 )
 from amends_coordinator.definitions.validation.waits import check_branches, check_wait, is_wait_kind
+from amends_coordinator.sizes import RESOLVE_CACHE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -78,9 +79,6 @@ if TYPE_CHECKING:
 __all__ = ["InvalidDefinitionError", "resolve"]
 
 DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
-
-CACHE_BYTES = 512 * 1024
-"""The serialized size of all cached results of `resolve`."""
 
 
 def resolve(
@@ -138,7 +136,9 @@ def _resolve(
 
 # Every client process, and every case of a fault matrix, registers the same definitions again.
 _resolve_cached = cached(
-    LRUCache[str, pb.SagaDefinition](CACHE_BYTES, getsizeof=pb.SagaDefinition.ByteSize), key=_cache_key, lock=Lock()
+    LRUCache[str, pb.SagaDefinition](RESOLVE_CACHE_BYTES, getsizeof=pb.SagaDefinition.ByteSize),
+    key=_cache_key,
+    lock=Lock(),
 )(_resolve)
 
 

@@ -5,7 +5,7 @@ the other participants' sagas leave, so even several slow or hung ones leave roo
 quota full makes no call. It waits in the ledger and is claimed in order when slots are free. A saga in backoff unloads
 at once if others need its slot.
 
-A quota also limits the size of its sagas, to twice the room that is left in their pool (see `memory`). One slow
+A quota also limits the size of its sagas, to twice the room that is left in their pool (see `memory.pools`). One slow
 participant thus leaves a third of a pool to the others, and a second one a third of that. Large sagas have a quota of
 their own at each participant, so they never delay small ones.
 

@@ -27,7 +27,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     Write,
 )
-from amends_coordinator.sizes import state_bytes
+from amends_coordinator.sizes import ENDED_SAGA_BYTES, ENDED_SAGA_COUNT, state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -47,8 +47,6 @@ MAX_BACKOFF_S = 30.0
 MAX_EXPONENT = 20
 UNREADABLE_PAUSE_S = 60.0
 FAILURES_BEFORE_DEAD_LETTER = 5
-ENDED_CACHE_SIZE = 1_000
-MAX_CACHED_BYTES = 32_768
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,9 +265,9 @@ class Supervisor:
         """Cache a saga for a wait that follows its start, but only if no command or report can change it."""
         saga = stored.saga
         is_final = saga.state.ended and saga.due_time is None and not saga.attention_required
-        if is_final and saga.client is None and state_bytes(saga) + len(saga.output or b"") <= MAX_CACHED_BYTES:
+        if is_final and saga.client is None and state_bytes(saga) + len(saga.output or b"") <= ENDED_SAGA_BYTES:
             self._ended[stored.saga.id] = stored
-            if len(self._ended) > ENDED_CACHE_SIZE:
+            if len(self._ended) > ENDED_SAGA_COUNT:
                 self._ended.popitem(last=False)
 
     def evict_ended(self, ended_before: Instant) -> None:

@@ -30,6 +30,7 @@ from amends_coordinator.grpc_api.response_size import (
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder, approximate_bytes, summary_bytes
 from amends_coordinator.grpc_api.validation import Checks
 from amends_coordinator.ports.engine import UnknownSagaError
+from amends_coordinator.sizes import WATCH_MESSAGES_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -68,7 +69,7 @@ class SagaReader:
         self._unstated_limit_bytes = dependencies.boundary.unstated_limit_bytes
         self._budget = MessageBudget()
         self._queue = ReadQueue(self._budget, self._ledger)
-        self._watched: LRUCache[tuple[object, ...], bytes] = LRUCache(DEFAULT_LIMIT_BYTES, getsizeof=len)
+        self._watched: LRUCache[tuple[object, ...], bytes] = LRUCache(WATCH_MESSAGES_BYTES, getsizeof=len)
 
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
         saga_id = _saga_id(request.saga_id)

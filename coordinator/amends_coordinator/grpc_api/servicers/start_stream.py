@@ -32,6 +32,7 @@ from amends_coordinator.grpc_api.response_size import to_bytes
 from amends_coordinator.grpc_api.servicers.client_driven import Batched
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
+from amends_coordinator.sizes import DESCRIPTOR_CACHE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -50,7 +51,6 @@ SAGA_SERVICE = api.DESCRIPTOR.services_by_name["SagaService"].full_name
 UNREAD_BYTES = 16 << 20
 RECEIVED_BYTES = 16 << 20
 """Bounds what a stream's waiting requests hold. The SDK replaces a stream long before."""
-CACHED_DESCRIPTOR_BYTES = 32 << 20
 ENTRY_BYTES = 512  # the overhead of a cache entry
 YIELD_EVERY = 32  # requests accepted before other tasks get to run
 
@@ -81,7 +81,7 @@ class StartStreams:
     ) -> None:
         self.starts, self.boundary, self.client_driven, self.admit = starts, boundary, client_driven, admit
         self.capacity = capacity
-        self.descriptors: LRUCache[tuple[str, bytes], DescriptorSet] = LRUCache(CACHED_DESCRIPTOR_BYTES, _entry_bytes)
+        self.descriptors: LRUCache[tuple[str, bytes], DescriptorSet] = LRUCache(DESCRIPTOR_CACHE_BYTES, _entry_bytes)
 
     def handler(self) -> grpc.GenericRpcHandler:
         handle: Any = self._open  # Any: the stubs know handlers of the synchronous server only

@@ -12,17 +12,14 @@ from cachetools import TTLCache
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import SagaId
-from amends_coordinator.core.model.saga import IndexedIntents, Saga
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.sizes import RECENT_SAGAS_BYTES, state_bytes
 
 if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import StoredSaga
 
 MIN_INTENTS = 16
 """A smaller saga is simply read."""
-
-LIMIT_BYTES = 32 << 20
-ROW_BYTES = 1_024
-"""About what an intent or a dead letter takes in memory, without its payloads."""
 
 KEEP_S = 10.0
 
@@ -35,7 +32,7 @@ class RecentSagas:
 
     def __init__(self) -> None:
         self._versions: TTLCache[SagaId, dict[int, Saga]] = TTLCache[SagaId, dict[int, Saga]](
-            LIMIT_BYTES, KEEP_S, getsizeof=_size_bytes
+            RECENT_SAGAS_BYTES, KEEP_S, getsizeof=_size_bytes
         )
 
     def __contains__(self, saga_id: SagaId) -> bool:
@@ -43,7 +40,7 @@ class RecentSagas:
 
     def add(self, saga: Saga, version: int) -> None:
         """Remember a saga that a command has written."""
-        if len(saga.intents) >= MIN_INTENTS and _size_bytes({version: saga}) <= LIMIT_BYTES:
+        if len(saga.intents) >= MIN_INTENTS and state_bytes(saga) <= RECENT_SAGAS_BYTES:
             self._versions[saga.id] = self._versions.get(saga.id, {}) | {version: saga}
             self._trim(self._versions.get(saga.id, {}))
 
@@ -70,6 +67,4 @@ class RecentSagas:
 
 
 def _size_bytes(versions: dict[int, Saga]) -> int:
-    saga = next(reversed(versions.values()))
-    rows_bytes = ROW_BYTES * (len(saga.intents) + len(saga.dead_letters))
-    return len(saga.input) + IndexedIntents.of(saga.intents).payload_bytes + rows_bytes
+    return state_bytes(next(reversed(versions.values())))

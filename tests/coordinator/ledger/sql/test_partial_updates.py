@@ -105,7 +105,7 @@ def test_new_intent_constants_match_its_values(name: str | None) -> None:
 
 
 def test_cached_payload_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(last_writes, "REMEMBERED_BYTES", 10)
+    monkeypatch.setattr(last_writes, "LAST_WRITES_BYTES", 10)
     last = LastWrites(10)
     first, second, large = (write(replace(saga(f"order-{n}"), input=b"x" * n, intents=()), 1) for n in (4, 6, 11))
     for each in (first, second):
@@ -120,7 +120,7 @@ def test_cached_payload_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_acknowledged_sagas_are_forgotten_by_the_number_of_their_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(last_writes, "STORED_BYTES", 2_000)
+    monkeypatch.setattr(last_writes, "ACKNOWLEDGED_WRITES_BYTES", 2_000)
     last = LastWrites(10)
     for name in "ab":
         last.sent(sent := write(saga(name), 1), "batch-1")

@@ -47,6 +47,7 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
 from amends_coordinator.ports.ledger.waiting import ON_HOLD
+from amends_coordinator.sizes import LISTED_LETTER_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -72,7 +73,6 @@ CHUNK = 500
 
 PAGE_BYTES = 1 << 20
 """A page of sagas ends early at this size."""
-LETTER_BYTES = 1_024
 
 DEFAULT_CACHE_KIB, LIST_CACHE_KIB = 2_000, 16_384
 """The page cache of a SQLite reader. Lists scan large indexes repeatedly, but payloads would only fill the cache."""
@@ -460,7 +460,7 @@ _STATUS = (schema.PAUSED_TIME.label("paused_time"), _IS_RELEASED.label("is_relea
 _SAGAS = select(*saga_columns(), *_STATUS).where(schema.saga.c.id.in_(bindparam("ids", expanding=True)))
 _SAGA_OUTLINES = _SAGAS.with_only_columns(*outline_columns(schema.saga), *_STATUS)
 _LETTER_COUNT = select(func.count()).where(schema.dead_letter.c.saga_id == schema.saga.c.id).scalar_subquery()
-_SUMMARY_BYTES = _SAGAS.with_only_columns(schema.saga.c.id, size_of(schema.saga) + _LETTER_COUNT * LETTER_BYTES)
+_SUMMARY_BYTES = _SAGAS.with_only_columns(schema.saga.c.id, size_of(schema.saga) + _LETTER_COUNT * LISTED_LETTER_BYTES)
 _WRITE_COUNTS = select(schema.saga.c.id, schema.saga.c.version).where(
     schema.saga.c.id.in_(bindparam("ids", expanding=True))
 )

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.ports.ledger import Write
-from amends_coordinator.sizes import state_bytes
+from amends_coordinator.sizes import ACKNOWLEDGED_WRITES_BYTES, LAST_WRITES_BYTES, state_bytes
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
@@ -19,11 +19,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import NewSaga
 
 
-REMEMBERED_BYTES = 64 << 20
-"""The limit on the total size of the sagas of remembered writes."""
-
-STORED_LIMIT, STORED_BYTES = 2_048, 16 << 20
-"""Beyond these, acknowledged writes are forgotten. They are never resent, so that only costs a full update."""
+STORED_LIMIT = 2_048
+"""Beyond this many, acknowledged writes are forgotten. They are never resent, so that only costs a full update."""
 
 
 @dataclass(eq=False, slots=True)
@@ -49,7 +46,7 @@ class LastWrites:
         self._forget(saga.id)
         last = self._of[saga.id] = _Last(content, batch, state_bytes(saga))
         self._size_bytes += last.size_bytes
-        while len(self._of) > self._limit or (self._size_bytes > REMEMBERED_BYTES and len(self._of) > 1):
+        while len(self._of) > self._limit or (self._size_bytes > LAST_WRITES_BYTES and len(self._of) > 1):
             self._forget(next(iter(self._of)))
 
     def _forget(self, saga_id: SagaId) -> None:
@@ -63,7 +60,9 @@ class LastWrites:
         last = self._of.get(content.saga.id)
         if last is not None and last.content is content:
             self._stored[content.saga.id] = None
-            while len(self._stored) > STORED_LIMIT or (self._size_bytes > STORED_BYTES and len(self._stored) > 1):
+            while len(self._stored) > STORED_LIMIT or (
+                self._size_bytes > ACKNOWLEDGED_WRITES_BYTES and len(self._stored) > 1
+            ):
                 self._forget(next(iter(self._stored)))
 
     def before(self, write: Write) -> Saga | None:
