@@ -1,4 +1,4 @@
-"""Cases for many large requests at once. No limit refuses them, so they must take turns.
+"""Cases for many large requests at once. No limit refuses them, so they must queue for memory.
 
 These cases check only memory. A saga that queues is written and loaded once more, and none queues at a tenth.
 """

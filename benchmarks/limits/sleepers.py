@@ -51,7 +51,7 @@ async def hand_over(trial: Trial, count: int) -> None:
     with trial.measure("hand over", count):
         await trial.node.process.stop()
         await asyncio.sleep(3)  # three sweeps of the peer
-    assert _query(trial, WRITES) == writes, "sleeping sagas were written"
+    assert _query(trial, WRITES) == writes, "unloaded sagas were written"
     await trial.node.process.start()
     with trial.measure("wake all", count):
         await _each(ids, lambda saga_id: peer.clients[0].signal(saga_id, approval, Done()))
@@ -79,7 +79,7 @@ async def _restart_wake_and_purge(trial: Trial, count: int, job: Job) -> None:
     await _restart(trial)
     async with _live_work(trial, "restart", count):
         await asyncio.sleep(2)  # two sweeps
-    assert _query(trial, WRITES) == writes, "sleeping sagas were written"
+    assert _query(trial, WRITES) == writes, "unloaded sagas were written"
     hold = {"scope": operator.Hold.SCOPE_DEFINITION, "target": waiter.name, "reason": "benchmark"}
     await trial.operator.PlaceHold(operator.PlaceHoldRequest(**hold), wait_for_ready=True)
     async with _live_work(trial, "signal all", count):

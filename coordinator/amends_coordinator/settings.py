@@ -171,7 +171,7 @@ class Settings(BaseSettings):
 
     max_running_bytes: int = Field(default=96 << 20, ge=1 << 20, le=1 << 40)
     """The total size of the sagas in memory, up to two thirds of it for sagas above 64 KiB. Others wait in the ledger.
-    One saga may exceed it. It also bounds the large requests that wait for their turn.
+    One saga may exceed it. It also bounds the large requests that wait for memory.
     """
 
     max_watchers: int = Field(default=1_000, ge=1, le=100_000)

@@ -188,7 +188,11 @@ class GrpcParticipants:
             _ServiceRemovedError: the participant stopped serving the service. The call must not block the queue.
             WithdrawnError: the call was withdrawn.
         """
-        bound_us = request.timeout_us if request.patience_us is None else min(request.timeout_us, request.patience_us)
+        bound_us = (
+            request.timeout_us
+            if request.max_queue_wait_us is None
+            else min(request.timeout_us, request.max_queue_wait_us)
+        )
         if request.saga_deadline_time is not None:
             bound_us = min(bound_us, request.saga_deadline_time - self._clock.now())
 
@@ -212,7 +216,7 @@ class _ServiceRemovedError(Exception):
 
 
 def _short_id(instance: InstanceRow) -> str:
-    """The ledger stores these with actions, and an instance id has up to 128 characters."""
+    """Return a short hash of an instance id, which has up to 128 characters. The ledger stores it with actions."""
     return f"{crc32(instance.instance_id.encode()):08x}"
 
 
@@ -228,7 +232,7 @@ def _received_by(receivers: Sequence[InstanceRow], answer: AttemptResult) -> Att
 
 
 def _may_stream(request: CallRequest, instance: InstanceRow, instances: Sequence[InstanceRow]) -> bool:
-    """A stream stays with one replica. A retry, or a call to a shared address, must let a load balancer choose."""
+    """Whether a call may use a stream, which stays with one replica. Retries and shared addresses need balancing."""
     if instance.connection is not None or request.attempt > 1:
         return False
     return len(instances) == 1 or sum(each.address == instance.address for each in instances) < 2

@@ -130,7 +130,7 @@ def restart_idle_timeout(draft: Draft) -> None:
 def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
     """Restart the idle timeout on a new node, or if the clock was set back. A reload by the same node keeps it.
 
-    A sleeping saga is loaded long after its node has left, so the timeout counts from the handover.
+    An unloaded saga is claimed long after its node has left, so the timeout counts from the handover.
     """
     session, now = draft.saga.client, draft.at.now
     if session is None or (session.node == draft.at.node and session.active_time <= now):
@@ -209,7 +209,7 @@ def give_up_time(draft: Draft, action: Intent) -> Instant:
 
 
 def _report_deadline(draft: Draft, action: Intent, deadline_time: Instant) -> Instant:
-    """A client cannot report during an outage or a takeover, so it gets a grace period afterwards (S12)."""
+    """Return when a report is due. An outage or a takeover blocks reports, so it adds a grace period (S12)."""
     uptime = draft.at.ledger_uptime
     if uptime is None or not guards.abort_applies(draft.saga):
         return deadline_time

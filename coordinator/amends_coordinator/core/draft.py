@@ -260,6 +260,8 @@ class Draft(SagaView):
             return Decision(before, Records(), tuple(self._effects), changed=False)
         progress_time = now if self._progressed else saga.progress_time
         if self.plan.sleeps:
+            # A saga that only sleeps stores the sleep's end here, so that it does not count as stalled. No column marks
+            # it: `Saga.sleep_end_time` and the ledger test `progress_time > updated_time`. `min` clears that mark.
             progress_time = max(now, end) if (end := self._sleep_end_time()) is not None else min(progress_time, now)
         changed, letters_changed = self._changed, self._letters_changed
         announced = tuple(map(changed.__getitem__, self._announced))

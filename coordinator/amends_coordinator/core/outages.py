@@ -66,7 +66,7 @@ def items_meet_an_outage(for_each: ForEachPlan, items: ItemProgress) -> bool:
     return items.silent_us >= max(MIN_SILENT_ITEMS, for_each.concurrency) * for_each.item.action.retry.total_timeout_us
 
 
-def patience_us(saga: Saga, call: Intent) -> int | None:
+def max_queue_wait_us(saga: Saga, call: Intent) -> int | None:
     """Return how much longer other work waits for a pending call, or None if there is no such limit."""
     step = saga.plan.by_name[call.step]
     if not step.best_effort:
@@ -102,7 +102,7 @@ def _delays_older_steps(saga: Saga) -> bool:
         return True  # an effect has a timeout
     if not 0 < len(intents.pending) < saga.compensations_owed:
         return False
-    if not saga.plan.fan_outs and patience_us(saga, intents.by_key[next(reversed(intents.pending))]) is not None:
+    if not saga.plan.fan_outs and max_queue_wait_us(saga, intents.by_key[next(reversed(intents.pending))]) is not None:
         return True  # the usual case needs no index
     view = SagaView(saga)
     rollback = view.rollback

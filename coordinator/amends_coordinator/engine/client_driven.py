@@ -114,7 +114,7 @@ class ClientRunner:
             self._supervisor.end_insert(saga.id)
         if started.started or not _is_large(started.stored):
             return started.stored
-        del started  # the response may wait for its turn
+        del started  # the response may wait for memory
         return _found(saga.id, await self._context.ledger.load_outline(saga.id))
 
     def loaded_definition_name(self, saga_id: SagaId) -> str | None:

@@ -70,12 +70,12 @@ class CommandRequest:
 
 
 class CommandRunner:
-    """Implements `SagaCommands`. `nudge` is called for each saga that a command has written."""
+    """Implements `SagaCommands`. `request_reload` is called for each saga that a command has written."""
 
-    def __init__(self, context: DriverContext, ids: Ids, *, nudge: Callable[[SagaId], None]) -> None:
+    def __init__(self, context: DriverContext, ids: Ids, *, request_reload: Callable[[SagaId], None]) -> None:
         self._context = context
         self._ids = ids
-        self._nudge = nudge
+        self._request_reload = request_reload
         self._shielded = ShieldedTasks()
 
     async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
@@ -227,27 +227,27 @@ class CommandRunner:
         )
 
     @contextmanager
-    def _nudge_if_unknown(self, saga_id: SagaId) -> Generator[None]:
-        """A write that lost its connection may still have committed."""
+    def _reload_after_outage(self, saga_id: SagaId) -> Generator[None]:
+        """Reload the saga after a ledger outage, because the write may have committed."""
         try:
             yield
         except LedgerUnavailableError:
-            self._nudge(saga_id)
+            self._request_reload(saga_id)
             raise
 
     async def _request_abort(
         self, saga_id: SagaId, cause: Failure, audit: AuditEntry, driver: int
     ) -> AbortResult | None:
-        with self._nudge_if_unknown(saga_id):
+        with self._reload_after_outage(saga_id):
             answer = await self._context.ledger.request_abort(saga_id, failure=cause, audit=audit, driver=driver)
         if answer is not None and answer.accepted:
-            self._nudge(saga_id)
+            self._request_reload(saga_id)
         return answer
 
     async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry) -> int:
-        with self._nudge_if_unknown(seen.saga.id):
+        with self._reload_after_outage(seen.saga.id):
             version = await self._context.ledger.append_command(_write(decision, seen.version, audit), audit)
-        self._nudge(seen.saga.id)
+        self._request_reload(seen.saga.id)
         self._context.emit(decision, before=seen.saga.state)
         return version
 

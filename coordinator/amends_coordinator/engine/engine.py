@@ -94,7 +94,7 @@ class Engine:
         self.clients = ClientRunner(
             self._context, ids=ids, catalog=catalog, supervisor=self._supervisor, watch_hub=self._watch_hub
         )
-        self.commands = CommandRunner(self._context, ids, nudge=self.nudge)
+        self.commands = CommandRunner(self._context, ids, request_reload=self.request_reload)
 
     @property
     def last_pass_time(self) -> Instant | None:
@@ -165,9 +165,9 @@ class Engine:
     def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[ledgers.StoredSaga]:
         return self._watch_hub.watch(saga_id, known_version=known_version)
 
-    def nudge(self, saga_id: SagaId) -> None:
+    def request_reload(self, saga_id: SagaId) -> None:
         """Notify the driver, or else the sweeper, that a command has written a saga."""
-        self._supervisor.nudge(saga_id)
+        self._supervisor.request_reload(saga_id)
         self._sweeper.sweep_now()
 
     def _quota_freed(self) -> None:

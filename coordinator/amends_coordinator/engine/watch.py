@@ -146,7 +146,7 @@ class WatchHub:
                 while True:
                     sent = _Sent.of(stored)
                     subscription.forget(sent.version)
-                    # A saga must not stay in memory for a watcher that is idle or waits for its turn.
+                    # A saga must not stay in memory for a watcher that is idle or waits for memory.
                     unsent = [] if is_known else [stored]
                     del stored
                     if unsent:
@@ -167,7 +167,7 @@ class WatchHub:
             self._watcher_count -= 1
 
     async def _pause(self, saga_id: SagaId, sent: _Sent, subscription: Subscription) -> None:
-        """Each message holds the whole saga, so a larger saga gets fewer. A change of its state is sent at once."""
+        """Delay the next message, longer for a larger saga since each holds all of it. A new state ends the delay."""
 
         def is_urgent(saga: Saga) -> bool:
             return saga.state is not sent.state or saga.due_time is None

@@ -142,7 +142,7 @@ class AccessControl:
         return caller
 
     async def _authenticate(self, context: Context) -> Principal | None:
-        """A token takes precedence over a certificate, so that a proxy or console can act for its user."""
+        """Identify the caller. A token overrides a certificate, so that a proxy or console can act for its user."""
         authenticator = self._rules.authenticator
         if authenticator is None:
             return None

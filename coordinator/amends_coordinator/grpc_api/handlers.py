@@ -52,7 +52,7 @@ CLEARED_BYTES = 16 << 10
 """A larger request is passed on in a buffer that is cleared after parsing, because its call may wait for long."""
 
 
-def reading_in_turn(
+def with_deferred_read(
     method: str, handler: grpc.RpcMethodHandler[Any, Any], boundary: RequestBoundary
 ) -> grpc.RpcMethodHandler[Any, Any]:
     """Serve a unary method as a client-streaming one, which looks the same on the wire but chooses when to read."""

@@ -1,9 +1,9 @@
-"""Makes large requests and large reads take turns, so that their number does not decide a node's memory.
+"""Makes large requests and large reads reserve memory, so that their number does not decide a node's memory.
 
 A read holds its saga, the serialized response and gRPC's copy of that until the client has received it. A request takes
 about five times its size while it is served, but only its own size while it waits.
 
-gRPC does not tell a request's size before it is read. A connection whose large requests queue for their turn is
+gRPC does not tell a request's size before it is read. A connection whose large requests queue for memory is
 therefore read no further, and its other requests stay in gRPC's buffers. No connection waits for the reads of another,
 and a request with `headers.SMALL_REQUEST` is read at once.
 
@@ -40,11 +40,11 @@ REQUEST_CAPACITY_BYTES = 8 << 20
 SMALL_BYTES = SMALL_REQUEST_BYTES
 """A smaller message never waits."""
 
-LONGEST_TURN_S = 5.0
+LONGEST_SEND_S = 5.0
 """A client that stops reading delays the others for this long."""
 
-LONGEST_REQUEST_TURN_S = 5.0
-"""A request that is not stored yet delays the others for this long. A shorter turn would flood a slow ledger."""
+LONGEST_STORE_S = 5.0
+"""A request that is not stored yet delays the others for this long. A shorter time would flood a slow ledger."""
 
 LONGEST_READ_S = 1.0
 """A request that arrives slowly delays the other reads of its connection for this long."""
@@ -66,7 +66,7 @@ class NodeOverloadedError(Exception):
 
 
 def release_request() -> None:
-    """End the turn of a stored request and stop counting it. Its handler must drop or bound the copies it keeps."""
+    """Release a stored request's reservation and stop counting it. Its handler must drop or bound its copies."""
     if (release := _release_request.get()) is not None:
         release()
 
@@ -79,7 +79,7 @@ def request_age_s() -> float:
 
 @dataclass(slots=True, weakref_slot=True)
 class _Connection:
-    """The calls of one peer that are not read yet. `progress_s` is when a large request last arrived or got a turn."""
+    """The calls of one peer that are not read yet. `progress_s` is when a large request last arrived or got memory."""
 
     reads: dict[object, float] = field(default_factory=dict[object, float])  # when each began, oldest first
     unread: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -94,8 +94,8 @@ class RequestBudget:
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._held_bytes = 0
-        self._turns = MessageBudget(REQUEST_CAPACITY_BYTES)
-        self._queued: Counter[str] = Counter()  # the requests that wait for a turn, by peer
+        self._budget = MessageBudget(REQUEST_CAPACITY_BYTES)
+        self._queued: Counter[str] = Counter()  # the requests that wait for a reservation, by peer
         self._connections: WeakValueDictionary[str, _Connection] = WeakValueDictionary()  # by peer
 
     @property
@@ -147,31 +147,31 @@ class RequestBudget:
 
     @asynccontextmanager
     async def admitted(self, size_bytes: int, peer: str = "") -> AsyncGenerator[None]:
-        """Wait for a request's turn, and count it until `release_request`. Raises `NodeOverloadedError`."""
+        """Wait for a request's reservation, and count it until `release_request`. Raises `NodeOverloadedError`."""
         if self._held_bytes >= self._limit_bytes:
             limit = f"{NodeOverloadedError.setting}={self._limit_bytes}"
             raise NodeOverloadedError(f"this node reached its limit of {limit} in large requests; retry later")
-        turn = Turn(None)
+        reservation = Reservation(None)
 
         def release() -> None:
             nonlocal size_bytes
             self._held_bytes, size_bytes = self._held_bytes - size_bytes, 0
-            turn.end()
+            reservation.end()
 
         self._held_bytes += size_bytes
         token = _release_request.set(release)
         try:
-            turn = await self._take_turn(size_bytes, peer)
-            turn.limit(LONGEST_REQUEST_TURN_S)
+            reservation = await self._reserve(size_bytes, peer)
+            reservation.limit(LONGEST_STORE_S)
             yield
         finally:
             self._held_bytes -= size_bytes
             _release_request.reset(token)
 
-    async def _take_turn(self, size_bytes: int, peer: str) -> Turn:
+    async def _reserve(self, size_bytes: int, peer: str) -> Reservation:
         self._queued[peer] += 1
         try:
-            return await self._turns.reserve(size_bytes)
+            return await self._budget.reserve(size_bytes)
         finally:
             self._queued -= Counter([peer])
             if (connection := self._connections.get(peer)) is not None:
@@ -180,20 +180,20 @@ class RequestBudget:
 
 
 class MessageBudget:
-    """Gives large messages their turns in order."""
+    """Reserves memory for large messages, in order."""
 
-    def __init__(self, capacity_bytes: int | None = None) -> None:
-        self._room = ByteSemaphore(capacity_bytes or CAPACITY_BYTES)
+    def __init__(self, capacity_bytes: int = CAPACITY_BYTES) -> None:
+        self._room = ByteSemaphore(capacity_bytes)
 
-    async def reserve(self, size_bytes: int) -> Turn:
-        """Wait for room. The turn ends with the current task, which gRPC ends once it has sent the response."""
+    async def reserve(self, size_bytes: int) -> Reservation:
+        """Wait for room, and reserve it until the current task ends. gRPC ends that once it has sent the response."""
         if size_bytes <= SMALL_BYTES:
-            return Turn(None)
+            return Reservation(None)
         await self._room.acquire(size_bytes)
-        return Turn(partial(self._room.release, size_bytes))
+        return Reservation(partial(self._room.release, size_bytes))
 
 
-class Turn:
+class Reservation:
     """One message's share of the budget."""
 
     def __init__(self, release: Callable[[], None] | None) -> None:
@@ -204,11 +204,11 @@ class Turn:
             self._task.add_done_callback(self.end)
 
     def start_sending(self) -> None:
-        """From here on the client sets the pace, so the turn has a time limit."""
-        self.limit(LONGEST_TURN_S)
+        """Give the reservation a time limit, because the client sets the pace from here on."""
+        self.limit(LONGEST_SEND_S)
 
     def limit(self, seconds: float) -> None:
-        """End the turn after some time at the latest."""
+        """End the reservation after some time at the latest."""
         if self._release is not None:
             self._timer = asyncio.get_running_loop().call_later(seconds, self.end)
 

@@ -1,7 +1,7 @@
 """Queues large reads without keeping a saga in memory for each of them.
 
 Even an outline has the saga's whole input and output. Queued reads of one version therefore share one copy, and only
-`QUEUED_READS_BYTES` of such copies are kept. The other reads load their saga again when their turn comes.
+`QUEUED_READS_BYTES` of such copies are kept. The other reads load their saga again once they have a reservation.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from amends_coordinator.sizes import QUEUED_READS_BYTES
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
-    from amends_coordinator.grpc_api.message_budget import MessageBudget, Turn
+    from amends_coordinator.grpc_api.message_budget import MessageBudget, Reservation
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
 
 
@@ -33,17 +33,19 @@ class _Kept:
 
 
 class ReadQueue:
-    """The reads of one node that wait for a turn."""
+    """The reads of one node that wait for a reservation."""
 
     def __init__(self, budget: MessageBudget, ledger: Ledger) -> None:
         self._budget, self._ledger = budget, ledger
         self._kept: dict[tuple[object, ...], _Kept] = {}
         self._kept_bytes = 0
 
-    async def turn(self, stored: StoredSaga, size_bytes: int, *, retries: bool = False) -> tuple[Turn, StoredSaga]:
-        """Return a turn with this or a later version of the saga. The caller must keep no reference to `stored`.
+    async def reserve(
+        self, stored: StoredSaga, size_bytes: int, *, retries: bool = False
+    ) -> tuple[Reservation, StoredSaga]:
+        """Return a reservation with this or a later version of the saga.
 
-        With `retries`, a ledger outage only delays the result.
+        The caller must keep no reference to `stored`. With `retries`, a ledger outage only delays the result.
         """
         if size_bytes <= SMALL_BYTES:
             return await self._budget.reserve(size_bytes), stored
@@ -51,7 +53,7 @@ class ReadQueue:
         kept = self._keep(key, stored)
         del stored
         if kept is None:
-            return await self._turn_and_reload(saga_id, size_bytes, retries=retries)
+            return await self._reserve_and_reload(saga_id, size_bytes, retries=retries)
         kept.read_count += 1
         try:
             return await self._budget.reserve(size_bytes), kept.stored
@@ -66,20 +68,22 @@ class ReadQueue:
             self._kept_bytes += kept.size_bytes
         return self._kept.get(key)
 
-    async def _turn_and_reload(self, saga_id: SagaId, size_bytes: int, *, retries: bool) -> tuple[Turn, StoredSaga]:
+    async def _reserve_and_reload(
+        self, saga_id: SagaId, size_bytes: int, *, retries: bool
+    ) -> tuple[Reservation, StoredSaga]:
         while True:
-            turn = await self._budget.reserve(size_bytes)
+            reservation = await self._budget.reserve(size_bytes)
             try:
                 stored = await self._ledger.load_outline(saga_id)
             except LedgerUnavailableError:
                 if not retries:
                     raise
-                turn.end()
+                reservation.end()
                 await asyncio.sleep(RELOAD_DELAY_S)
                 continue
             if stored is None:
                 raise SagaNotFoundError(saga_id)
-            return turn, stored
+            return reservation, stored
 
 
 def version_key(stored: StoredSaga) -> tuple[object, ...]:

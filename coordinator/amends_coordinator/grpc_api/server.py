@@ -16,7 +16,7 @@ from amends._shared.tracing import untraced
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
 from amends_coordinator.grpc_api.access import AccessControl
 from amends_coordinator.grpc_api.errors import status_of, to_status
-from amends_coordinator.grpc_api.handlers import reading_in_turn, service_handler
+from amends_coordinator.grpc_api.handlers import service_handler, with_deferred_read
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
@@ -109,7 +109,7 @@ class ApiServer(grpc.GenericRpcHandler):
         if found is None:
             return None
         handler = self._api.access.protect(method := handler_call_details.method[1:], found)
-        return reading_in_turn(method, handler, self._api.boundary) if method in PAYLOAD_METHODS else handler
+        return with_deferred_read(method, handler, self._api.boundary) if method in PAYLOAD_METHODS else handler
 
     def bind(self) -> int:
         """Bind the port, unless already bound, and return it. Raises `CannotListenError`."""

@@ -29,7 +29,7 @@ class CallRequest(NamedTuple):
         step_time: When the action's first attempt was announced.
         action_key: Set for a compensation or lookup.
         action_participant: For a compensation, the participant that ran the action, or "" if unknown.
-        patience_us: Limits the wait for a slot, if other work goes on without the call after that time.
+        max_queue_wait_us: Limits the wait for a slot, if other work goes on without the call after that time.
         parses: Checks that bytes parse as the method's response type.
     """
 
@@ -51,7 +51,7 @@ class CallRequest(NamedTuple):
     tracestate: str
     parses: Callable[[bytes], bool]
     saga_deadline_time: Instant | None = None
-    patience_us: int | None = None
+    max_queue_wait_us: int | None = None
     baggage: str = ""
     metadata: Metadata = ()
     barrier: BarrierTerms = NO_TERMS

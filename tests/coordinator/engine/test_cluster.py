@@ -126,7 +126,7 @@ async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
         return await second.ledger.load(saga_id)
 
     loads, first.ledger.load, first.ledger.is_down = [], load_at_exit, True
-    first.engine.nudge("s")
+    first.engine.request_reload("s")
     await asyncio.sleep(2 * LEASE_S)
     first.ledger.is_down = False
     with pytest.raises(NodeFencedError):

@@ -134,7 +134,7 @@ class ClaimHookLedger(MemoryLedger):
         return found
 
 
-async def test_early_nudge_is_handled_after_adoption() -> None:
+async def test_early_reload_request_is_handled_after_adoption() -> None:
     """S5: new calls must not be mistaken for orphans."""
     released = asyncio.Event()
 
@@ -146,7 +146,7 @@ async def test_early_nudge_is_handled_after_adoption() -> None:
     ledger = ClaimHookLedger()
     async with rig(ledger, answer=answer, max_running_sagas=1) as stage:
         loop = asyncio.get_running_loop()
-        ledger.claimed = lambda saga_id: loop.call_soon(stage.engine.nudge, saga_id)
+        ledger.claimed = lambda saga_id: loop.call_soon(stage.engine.request_reload, saga_id)
         await stage.start("first")
         await stage.start("s")  # waits in the ledger for room
         released.set()

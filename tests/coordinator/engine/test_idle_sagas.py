@@ -108,7 +108,7 @@ def test_memory_limit_unloads_the_oldest_but_never_the_only_saga():
 
 
 @pytest.mark.slow
-def test_large_sagas_take_turns_while_small_ones_commits_and_aborts_pass():
+def test_large_sagas_queue_while_small_ones_commits_and_aborts_pass():
     """L1, L2, S12: each waits for longer than its idle timeout."""
 
     async def main():

@@ -49,7 +49,7 @@ def states(cluster):
 
 @pytest.mark.parametrize("cause", ["start", "signal", "hold", "timeout", "crash"])
 @in_cluster
-async def test_large_sagas_that_are_all_due_take_turns_and_small_ones_pass(cluster, cause):
+async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, cause):
     """L1, L2."""
     saga = order()
     if cause in ("signal", "timeout"):
@@ -161,7 +161,7 @@ async def test_saga_above_the_whole_budget_runs_between_others(cluster):
 
 
 @in_cluster
-async def test_sagas_that_grow_give_way_at_no_cost(cluster):
+async def test_sagas_that_grow_are_evicted_at_no_cost(cluster):
     """S12: they all start small, and each step allows one attempt."""
     saga = Saga("growing", input=ScenarioInput, timeout=HOUR)
     for name in "abcdef":

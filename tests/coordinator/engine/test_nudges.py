@@ -29,7 +29,7 @@ TURNS = 50
 """Event loop iterations to wait before asserting that nothing happened."""
 
 
-async def test_exiting_driver_ignores_a_nudge() -> None:
+async def test_exiting_driver_ignores_a_reload_request() -> None:
     """S7, L1."""
     begun = asyncio.Event()
 

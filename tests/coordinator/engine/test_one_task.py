@@ -91,7 +91,7 @@ async def test_losing_ownership_cancels_the_call() -> None:
         await hanging.called.wait()
         record = ledger.store.records[SAGA]
         record.stored = replace(record.stored, owner=NodeId("another"), version=record.stored.version + 1)
-        stage.engine.nudge(SAGA)
+        stage.engine.request_reload(SAGA)
         await asyncio.wait_for(hanging.cut.wait(), 10)
         await eventually(lambda: not tasks_of_the_saga(), what="the driver has exited")
         assert stage.running_sagas == 0

@@ -320,6 +320,6 @@ async def test_best_effort_call_queues_for_a_slot_only_while_its_budget_lasts(cl
     node = await cluster.add(World("dead"))
     await start(node, best_effort("before the pivot"))
     await node.end("s0")
-    limits_us = [call.patience_us for call in node.participants.calls]
+    limits_us = [call.max_queue_wait_us for call in node.participants.calls]
     assert (limits_us[0], limits_us[1], limits_us[-1]) == (None, BUDGET_S * 10**6, None)
     assert limits_us[1] > limits_us[2] > limits_us[3]

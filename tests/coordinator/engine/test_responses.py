@@ -62,7 +62,7 @@ class Participant:
 
 @pytest.mark.parametrize(("size_bytes", "most"), [(LARGE, LIMIT), (10, 20)])
 @in_cluster
-async def test_only_calls_with_large_responses_take_turns(cluster, size_bytes, most):
+async def test_only_calls_with_large_responses_reserve_memory(cluster, size_bytes, most):
     """L1."""
     participant = Participant(size_bytes)
     node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
@@ -73,8 +73,8 @@ async def test_only_calls_with_large_responses_take_turns(cluster, size_bytes, m
     assert (participant.most, states(cluster)) == (most, {SagaState.COMMITTED: 21})
 
 
-async def node_without_turns(cluster):
-    """Return a node whose turns are all held by calls that hang, and its participant."""
+async def node_without_reservations(cluster):
+    """Return a node whose reservations are all held by calls that hang, and its participant."""
     participant = Participant(LARGE, hang_s=3_000)
     node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
     await start(node, one_step(), ["first"])
@@ -84,9 +84,9 @@ async def node_without_turns(cluster):
 
 
 @in_cluster
-async def test_abort_withdraws_an_action_that_waits_for_its_turn(cluster):
+async def test_abort_withdraws_an_action_that_waits_for_memory(cluster):
     """S10."""
-    node, participant = await node_without_turns(cluster)
+    node, participant = await node_without_reservations(cluster)
     await start(node, one_step(), ["late"])
     await node.engine.commands.abort("late", ACTOR)
     await asyncio.sleep(1)
@@ -95,8 +95,8 @@ async def test_abort_withdraws_an_action_that_waits_for_its_turn(cluster):
 
 
 @in_cluster
-async def test_stopping_node_leaves_a_call_that_waits_for_its_turn_unsent(cluster):
-    node, participant = await node_without_turns(cluster)
+async def test_stopping_node_leaves_a_call_that_waits_for_memory_unsent(cluster):
+    node, participant = await node_without_reservations(cluster)
     await start(node, one_step(at_most_once=True), ["late"])
     await asyncio.sleep(1)
     await node.engine._supervisor.stop(1)
@@ -105,18 +105,18 @@ async def test_stopping_node_leaves_a_call_that_waits_for_its_turn_unsent(cluste
 
 
 @in_cluster
-async def test_hung_participant_takes_no_turns_from_another_with_the_same_method(cluster):
+async def test_hung_participant_takes_no_reservations_from_another_with_the_same_method(cluster):
     """L2."""
-    node, _ = await node_without_turns(cluster)
+    node, _ = await node_without_reservations(cluster)
     await start(node, one_step(participant="other"), ["other"])
     await asyncio.sleep(2)
     assert cluster.saga("other").state is SagaState.COMMITTED
 
 
 @in_cluster
-async def test_best_effort_step_waits_for_its_turn_for_about_one_budget(cluster):
+async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
     """L2."""
-    node, _ = await node_without_turns(cluster)
+    node, _ = await node_without_reservations(cluster)
     saga, retry = Saga("optional", input=ScenarioInput), Retry(total_timeout=timedelta(seconds=10))
     saga.retriable("a", Do(name="a"), best_effort=True, timeout=HOUR, retry=retry)
     await start(node, saga, ["optional"])
@@ -128,19 +128,19 @@ async def test_best_effort_step_waits_for_its_turn_for_about_one_budget(cluster)
 async def test_items_are_limited_until_their_method_has_responded(cluster):
     limiter, route = responses.ResponseLimiter(1), responses.Route("p", "m")
     assert (limiter.limits("m", "each.0"), limiter.limits("m", "plain")) == (True, False)
-    turns = [asyncio.create_task(limiter.acquire(route, str(number), 10)) for number in range(5 * LIMIT)]
+    reservations = [asyncio.create_task(limiter.acquire(route, str(number), 10)) for number in range(5 * LIMIT)]
     await asyncio.sleep(1)
-    assert sum(turn.done() for turn in turns) == 2 * LIMIT
-    turns.pop().cancel()
+    assert sum(reservation.done() for reservation in reservations) == 2 * LIMIT
+    reservations.pop().cancel()
     limiter.record("m", 10)
     limiter.release(route)
-    assert all(await asyncio.gather(*turns))
+    assert all(await asyncio.gather(*reservations))
     assert not limiter.limits("m", "each.0")
 
 
 @in_cluster
-async def test_wait_does_not_keep_a_large_sleeping_saga_in_memory(cluster, monkeypatch):
-    saga = Saga("sleeper", input=ScenarioInput)
+async def test_wait_does_not_keep_a_large_waiting_saga_in_memory(cluster, monkeypatch):
+    saga = Saga("waiter", input=ScenarioInput)
     saga.wait_for("approval", DoResponse, timeout=HOUR)
     node, loaded = await cluster.add(), []
     await start(node, saga, ["s"], LARGE)

@@ -1,4 +1,4 @@
-"""Sleeping sagas stay in the ledger when their node leaves, and still wake on time. All tests use virtual time."""
+"""Unloaded sagas stay in the ledger when their node leaves, and still wake on time. All tests use virtual time."""
 
 import asyncio
 from datetime import timedelta

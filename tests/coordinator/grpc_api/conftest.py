@@ -66,7 +66,7 @@ class Served:
     ledger: FaultyLedger
     clock: ManualClock
     runner: FakeRunner
-    nudged: list[SagaId]
+    reload_requests: list[SagaId]
     channel: grpc.aio.Channel
     sagas: saga_service_pb2_grpc.SagaServiceStub
     registry: registry_service_pb2_grpc.RegistryServiceStub
@@ -110,8 +110,8 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         lease=Lease(SystemClock(), ttl_s=60),
         node=node,
     )
-    nudged: list[SagaId] = []
-    verbs = CommandRunner(around, SystemIds(), nudge=nudged.append)
+    reload_requests: list[SagaId] = []
+    verbs = CommandRunner(around, SystemIds(), request_reload=reload_requests.append)
     runner = FakeRunner(ledger=ledger, catalog=catalog, clock=clock, ids=SystemIds(), node=node)
     settings = ApiSettings(host="127.0.0.1", port=0, ledger_name="staging", payload_limit_bytes=PAYLOAD_LIMIT_BYTES)
     dependencies = ApiDependencies(
@@ -139,7 +139,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
             ledger=ledger,
             clock=clock,
             runner=runner,
-            nudged=nudged,
+            reload_requests=reload_requests,
             channel=channel,
             sagas=saga_service_pb2_grpc.SagaServiceStub(channel),
             registry=registry_service_pb2_grpc.RegistryServiceStub(channel),

@@ -171,8 +171,8 @@ async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_p
         assert (await handle.get()).intents == whole.intents
 
 
-async def test_large_requests_take_turns_and_are_refused_beyond_a_total(monkeypatch):
-    monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
+async def test_large_requests_reserve_memory_and_are_refused_beyond_a_total(monkeypatch):
+    monkeypatch.setattr(message_budget, "LONGEST_STORE_S", 3_600)
     size, finish, served = message_budget.REQUEST_CAPACITY_BYTES // 2, asyncio.Event(), []
     budget = message_budget.RequestBudget(5 * size)
 
@@ -193,7 +193,7 @@ async def test_large_requests_take_turns_and_are_refused_beyond_a_total(monkeypa
 
 
 async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_path, monkeypatch):
-    monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
+    monkeypatch.setattr(message_budget, "LONGEST_STORE_S", 3_600)
     monkeypatch.setattr(message_budget, "REQUEST_CAPACITY_BYTES", 1)
     monkeypatch.setattr(message_budget, "READ_COUNT", 2)
     monkeypatch.setattr(message_budget, "LONGEST_READ_S", 3_600)
@@ -233,8 +233,10 @@ async def test_sdk_sends_a_burst_of_large_starts_that_the_coordinator_would_refu
 
 async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(starting, "CAPACITY_BYTES", 1)
-    monkeypatch.setattr(message_budget, "REQUEST_CAPACITY_BYTES", 1)  # the waiting start must have ended its turn
-    monkeypatch.setattr(message_budget, "LONGEST_REQUEST_TURN_S", 3_600)
+    monkeypatch.setattr(
+        message_budget, "REQUEST_CAPACITY_BYTES", 1
+    )  # the waiting start must have released its reservation
+    monkeypatch.setattr(message_budget, "LONGEST_STORE_S", 3_600)
     saga, given = copies(0), ScenarioInput(note=NOTE * 2)
     async with serving(tmp_path) as coordinator, grpc.aio.insecure_channel(coordinator.address) as channel:
         handle = await coordinator.client.start(saga, given)
@@ -286,7 +288,7 @@ async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, m
     assert saga.input.Is(saga_pb2.OmittedPayload.DESCRIPTOR) == (limit_bytes < len(NOTE))
 
 
-async def test_large_responses_take_turns(monkeypatch):
+async def test_large_responses_reserve_memory(monkeypatch):
     budget, size = message_budget.MessageBudget(), message_budget.CAPACITY_BYTES // 4
     active, peak = [], 0
 
@@ -301,7 +303,7 @@ async def test_large_responses_take_turns(monkeypatch):
 
     await asyncio.gather(*map(respond, [size] * 10 + [100 * size] + [size] * 10))
     assert peak == 4 * size
-    monkeypatch.setattr(message_budget, "LONGEST_TURN_S", 0)
+    monkeypatch.setattr(message_budget, "LONGEST_SEND_S", 0)
     (await budget.reserve(100 * size)).start_sending()  # this client never reads
     await asyncio.wait_for(asyncio.create_task(respond(size)), 30)
 

@@ -66,7 +66,7 @@ async def test_audit_records_peer_and_claimed_actor(served: Served) -> None:
     )
     await served.operator.RunSagaNow(pb.RunSagaNowRequest(saga_id="s-1", claimed_actor="bob"), metadata=metadata)
     await served.sagas.AbortSaga(AbortSagaRequest(saga_id="s-1"))
-    assert served.nudged == ["s-1"] * 3
+    assert served.reload_requests == ["s-1"] * 3
     answer = await served.operator.ListAuditEntries(pb.ListAuditEntriesRequest(saga_id="s-1"))
     assert {(entry.verb, entry.claimed_actor) for entry in answer.audit_entries} == {
         ("RetryDeadLetter", "ada"),

@@ -87,7 +87,7 @@ def test_large_reads_have_the_limits_of_the_code():
     assert numbers(PAGE.partition("## Large reads")[2].partition("##")[0]) == [
         message_budget.SMALL_BYTES,
         message_budget.CAPACITY_BYTES,
-        message_budget.LONGEST_TURN_S,
+        message_budget.LONGEST_SEND_S,
         read_queue.QUEUED_READS_BYTES,
     ]
 
@@ -97,7 +97,7 @@ def test_large_messages_have_the_limits_of_the_code():
     assert numbers(section.strip().partition("\n\n")[0]) == [
         message_budget.SMALL_BYTES,
         message_budget.REQUEST_CAPACITY_BYTES,
-        message_budget.LONGEST_REQUEST_TURN_S,
+        message_budget.LONGEST_STORE_S,
         message_budget.READ_COUNT,
         message_budget.LONGEST_READ_S,
         message_budget.UNREAD_COUNT,

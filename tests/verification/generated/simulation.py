@@ -60,7 +60,7 @@ class Simulation:
             database.clear()
             database.now = self._now
         settings = {"max_running_sagas": scenario.capacity} if scenario.capacity else {}
-        if scenario.capacity and scenario.seed % 2:  # Sagas outgrow this after a step or two, and give way.
+        if scenario.capacity and scenario.seed % 2:  # Sagas outgrow this after a step or two, and are evicted.
             settings = {"max_running_bytes": scenario.capacity * 4_096}
         settings |= {"retention_s": scenario.retention_s} if scenario.retention_s else {}
         used = {step.participant for saga in scenario.sagas for step in saga.steps}

@@ -7,7 +7,7 @@ A node is one start of a coordinator and one row in the ledger. All nodes are eq
 2. A node that has watched another's heartbeat stay unchanged for that node's whole lease fences it. It measures with
    its own monotonic clock and never compares timestamps. By then the suspect has stopped calling.
 3. Every write locks the writer's node row and requires it to be unfenced, so no write commits after the fence (S7).
-4. Any node then releases the fenced node's sagas. The sweepers claim the interrupted ones at once, and the sleeping
+4. Any node then releases the fenced node's sagas. The sweepers claim the interrupted ones at once, and the unloaded
    ones when they are due.
 5. A node that finds itself fenced drops its sagas and starts again under a new id.
 

@@ -134,7 +134,7 @@ class Sweeper:
         """Wake the drivers whose sagas were changed through another node."""
         if self._context.ledger.shared and len(self._supervisor):
             for saga_id, version in (await self._context.ledger.due_versions(self._context.clock.now())).items():
-                self._supervisor.nudge_if_behind(saga_id, version)
+                self._supervisor.request_reload_if_behind(saga_id, version)
 
     async def _sweep(self) -> None:
         """Claim batches. After one interval the rest is left to the next pass, because passes report health."""

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.core.outages import patience_us
+from amends_coordinator.core.outages import max_queue_wait_us
 from amends_coordinator.engine.execution.quotas import queued_us, quota_name
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.engine.memory.responses import Route
@@ -33,14 +33,16 @@ if TYPE_CHECKING:
 
 _QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
 _MEMORY_FULL = "this node's memory for sagas is full; this saga is queued in the ledger"
-_NO_TURN = "the call waited for memory for its response, which other calls of {method} hold"
+_RESPONSES_FULL = (
+    "not sent: too many large responses from {method} are pending; consider raising AMENDS_MAX_RUNNING_BYTES"
+)
 _STOPPING = "this node is stopping; the saga's next owner makes the call"
 
 
 class Admission:
     """The gate in front of one loaded saga's calls. A call that is not admitted ends as not sent."""
 
-    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "reservation", "turns")
+    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "memory_reservations", "reservation")
 
     def __init__(self, stored: StoredSaga, context: DriverContext, reservation: QuotaReservation) -> None:
         self._context = context
@@ -48,31 +50,32 @@ class Admission:
         self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
         self.reservation = reservation
         self.draining = False
-        self.turns: dict[CallKey, Route] = {}
+        self.memory_reservations: dict[CallKey, Route] = {}
         """The route of each call that counts in `ResponseLimiter`."""
 
-    async def take_turn(self, saga: Saga, intent: Intent, timeout_us: int) -> AttemptResult | None:
+    async def reserve_memory(self, saga: Saga, intent: Intent, timeout_us: int) -> AttemptResult | None:
         """Wait for memory for a response, as long as for a slot. Return the result of a call that gets none."""
-        self.end_turn(intent.key)
+        self.release_memory(intent.key)
         route, key = Route(intent.participant, intent.method), idempotency_key(saga.id, *intent.key)
-        if (left_us := patience_us(saga, intent)) is not None:
+        if (left_us := max_queue_wait_us(saga, intent)) is not None:
             timeout_us = min(timeout_us, left_us)
         if not await self._context.responses.acquire(route, key, timeout_us / 1e6):
-            return AttemptResult(outcome=Outcome.NOT_SENT, message=_NO_TURN.format(method=intent.method), reason=FULL)
-        self.turns[intent.key] = route
+            message = _RESPONSES_FULL.format(method=intent.method)
+            return AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=FULL)
+        self.memory_reservations[intent.key] = route
         return None
 
-    def end_turn(self, key: CallKey) -> None:
-        """Idempotent."""
-        if (route := self.turns.pop(key, None)) is not None:
+    def release_memory(self, key: CallKey) -> None:
+        """Release the memory that a call reserved for its response. Idempotent."""
+        if (route := self.memory_reservations.pop(key, None)) is not None:
             self._context.responses.release(route)
 
     def record_response(self, key: CallKey, method: str, response: bytes | None) -> None:
-        if response is not None and (len(response) > LARGE_BYTES or key in self.turns):
+        if response is not None and (len(response) > LARGE_BYTES or key in self.memory_reservations):
             self._context.responses.record(method, len(response))
 
     def withdraw(self, key: CallKey) -> None:
-        """End a call as not sent if it still waits for a turn or a slot."""
+        """End a call as not sent if it still waits for memory or a slot."""
         self._context.responses.withdraw(name := idempotency_key(self._saga_id, *key))
         self._context.participants.withdraw(name)
 
@@ -92,7 +95,7 @@ class Admission:
     @property
     def must_yield(self) -> bool:
         """Whether the node is stopping, or other sagas wait for a slot or memory that this one holds."""
-        return self.draining or self.reservation.blocks_others or self._context.memory.is_wanted(self._saga_id)
+        return self.draining or self.reservation.blocks_others or self._context.memory.should_evict(self._saga_id)
 
     def hold_queue(self, saga: Saga) -> WaitReason | None:
         """Return the queue of the hold that alone blocks the saga, if any."""

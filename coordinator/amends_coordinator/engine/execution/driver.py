@@ -146,7 +146,7 @@ class Driver:
             for effect in effects:
                 self._apply_effect(effect)
             if first is not None:
-                self._events.appendleft(first)  # ahead of any nudge that arrived earlier
+                self._events.appendleft(first)  # ahead of any reload request that arrived earlier
             await self._decide_all()
             await self._call_loop(self._take_call(running))
             if self._running is not None:
@@ -168,7 +168,7 @@ class Driver:
         """End the calls that a new hold covers and that still wait for a slot."""
         self._admission.withdraw_held(self._saga, self._calls)
 
-    def nudge(self) -> None:
+    def request_reload(self) -> None:
         """Reload the saga after a command. If the driver is already exiting, the sweeper takes over."""
         self._events.append(None)
         if self._running is not None and not self._deciding:
@@ -235,7 +235,7 @@ class Driver:
         return self._wake_time - self._context.clock.now() > self._context.settings.idle_unload_s * 1e6
 
     def _is_evicted(self) -> bool:
-        """A saga whose call is about to be retried stays, like a declared one."""
+        """Whether an idle saga must leave memory. One whose call is about to be retried stays, like a declared one."""
         return self._submissions.evicted and not self._reservation.names
 
     async def decide(self, event: Event | None) -> None:
@@ -244,8 +244,8 @@ class Driver:
             await self._reload()
             event = Woken(self._context.event_context())
         decision, before = await self._write(event)
-        if self._admission.turns and isinstance(event, AttemptEnded):
-            self._admission.end_turn((event.step, event.direction))
+        if self._admission.memory_reservations and isinstance(event, AttemptEnded):
+            self._admission.release_memory((event.step, event.direction))
         if decision.changed:
             for intent in decision.records.intents:
                 self._context.telemetry.intent_moved(decision.saga, intent)
@@ -331,7 +331,7 @@ class Driver:
         self._to_call = deque(effect for effect in self._to_call if self._is_in_flight(*_key(effect)))
 
     def _cancel(self, call: ActiveCall) -> None:
-        """S5: a cancellation takes a few turns of the event loop, and later calls wait for it."""
+        """Cancel a call. That takes a few iterations of the event loop, so later calls wait for it (S5)."""
         if call.has_begun:
             self._cancelling[call] = asyncio.get_running_loop().create_future()
         call.cancel()
@@ -354,7 +354,7 @@ class Driver:
     def _dequeue_answers(self, answers: Sequence[AttemptEnded]) -> None:
         for answer in answers:
             self._events.popleft()
-            self._admission.end_turn((answer.step, answer.direction))
+            self._admission.release_memory((answer.step, answer.direction))
             self._emit_attempt(answer)
 
     def _emit_attempt(self, event: AttemptEnded) -> None:
@@ -421,7 +421,7 @@ class Driver:
                 denied = await self._wait_until_ready(effect, intent)
                 intent = self._saga.intent(*call.key) or intent
             now = context.clock.now()
-            # A turn, the lease or a slow insert may have held it up. A wait in vain counts as time unsent.
+            # Memory, the lease or a slow insert may have held it up. A wait in vain counts as time unsent.
             interrupted = denied is None and now - intent.attempt_start_time > PAUSE_US
             request = call_request(
                 self._saga, intent, effect, self._definition, context.settings, now, directory=context.directory
@@ -437,7 +437,7 @@ class Driver:
                 answer = held or answer
             interrupted |= held is not None  # time under a hold is not charged
         except asyncio.CancelledError:
-            admission.end_turn(call.key)
+            admission.release_memory(call.key)
             if call.absorb_cancellation():
                 return
             raise
@@ -453,11 +453,11 @@ class Driver:
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
 
     async def _wait_until_ready(self, effect: Call, intent: Intent) -> AttemptResult | None:
-        """Wait for a call's turn, for cancelled calls and for the lease. Return its result if it gets no turn."""
+        """Wait for memory, for cancelled calls and for the lease. Return the call's result if it gets no memory."""
         denied = None
         if self._context.responses.limits(intent.method, effect.step):
             timeout_us = effect.deadline_time - intent.attempt_start_time
-            denied = await self._admission.take_turn(self._saga, intent, timeout_us)
+            denied = await self._admission.reserve_memory(self._saga, intent, timeout_us)
         if self._cancelling:
             await asyncio.wait(self._cancelling.values())
         if not self._context.lease.holds:
@@ -523,8 +523,8 @@ class Driver:
         tasks = tuple(self._tasks)
         for task in tasks:
             task.cancel()
-        for key in tuple(self._admission.turns):
-            self._admission.end_turn(key)
+        for key in tuple(self._admission.memory_reservations):
+            self._admission.release_memory(key)
         if tasks:
             await asyncio.gather(*tasks, return_exceptions=True)
 

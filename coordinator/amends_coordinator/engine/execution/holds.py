@@ -102,5 +102,5 @@ class ActiveHolds:
 
 
 def _waits_after_unsent_attempt(intent: Intent) -> bool:
-    """A call joins a hold's queue only after an attempt met the hold, so that its last error names the hold."""
+    """Whether a call may join a hold's queue. An attempt must meet the hold first, so that its last error names it."""
     return intent.waiting and bool(intent.attempts) and intent.attempts[-1].outcome is Outcome.NOT_SENT

@@ -378,7 +378,7 @@ def queued_us(stored: StoredSaga, now: Instant, uptime: UptimeTracker) -> dict[t
 
 
 def quota_name(participant: str, service: str, directory: Directory | None) -> str:
-    """A call counts against its participant, or against its service if no participant was chosen.
+    """Return the quota that a call counts against: its participant's, or its service's if none was chosen.
 
     A call that its participant cannot receive counts apart. It gets no reply, and would throttle the calls that do.
     """

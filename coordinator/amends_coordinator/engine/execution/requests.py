@@ -19,7 +19,7 @@ from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingF
 from amends_coordinator.core.model.ids import Instant, Metadata
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT, IndexedIntents, Intent, Saga, idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, Outcome, SagaState
-from amends_coordinator.core.outages import patience_us
+from amends_coordinator.core.outages import max_queue_wait_us
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.tracing import attempt_traceparent
 from amends_coordinator.definitions.errors import BindingError
@@ -210,7 +210,7 @@ def call_request(
         parses=definition.parser(step, direction),
         saga_deadline_time=saga_deadline,
         barrier=barrier_terms(plan, intent, action, barrier_added=barrier_added),
-        patience_us=patience_us(saga, intent),
+        max_queue_wait_us=max_queue_wait_us(saga, intent),
     )
 
 

@@ -33,7 +33,7 @@ class Decider(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A client's request that waits for its turn."""
+    """A client's request that waits for the driver."""
 
     request: ClientRequest
     result: asyncio.Future[StoredSaga | None]
@@ -92,7 +92,7 @@ class Submissions:
                 result.set_result(stored)
 
     async def _decide(self, driver: Decider, request: ClientRequest) -> None:
-        """Without a write, nothing proves that the driver's copy is current, so the version is checked."""
+        """Decide a request. If it writes nothing, check the version, because the driver's copy may be stale."""
         while True:
             version = driver.version
             try:

@@ -91,7 +91,7 @@ class Supervisor:
         self._failures: dict[SagaId, Failures] = {}
         self._restarts: dict[SagaId, asyncio.TimerHandle] = {}
         self._inserting: dict[SagaId, int] = {}  # concurrent inserts per saga
-        self._nudged: set[SagaId] = set()
+        self._reload_requests: set[SagaId] = set()
         self._stopping = False
 
     def __len__(self) -> int:
@@ -155,8 +155,8 @@ class Supervisor:
         driver = Driver(stored, definition, self._context, reservation=reservation, on_write=self._on_write)
         if self._stopping:
             driver.drain()
-        if saga_id in self._nudged:
-            driver.nudge()
+        if saga_id in self._reload_requests:
+            driver.request_reload()
         elif first is None:
             self._current.add(saga_id)
         self.probation.adopted(stored)
@@ -164,32 +164,32 @@ class Supervisor:
         self._on_write(stored)
         return self._supervise(saga_id, driver, first, effects)
 
-    def nudge(self, saga_id: SagaId) -> None:
+    def request_reload(self, saga_id: SagaId) -> None:
         """Report a command's write. A failed driver restarts at once, because the operator may have fixed the cause."""
         driver = self._in_memory.get(saga_id)
         restart = self._restarts.get(saga_id)
         self._current.discard(saga_id)
         if driver is not None:
-            driver.nudge()
+            driver.request_reload()
         elif restart is not None:
             restart.cancel()
             self._failures.pop(saga_id, None)
             self._restart(saga_id)
         elif saga_id in self._inserting:
-            self._nudged.add(saga_id)
+            self._reload_requests.add(saga_id)
 
-    def nudge_if_behind(self, saga_id: SagaId, version: int) -> None:
+    def request_reload_if_behind(self, saga_id: SagaId, version: int) -> None:
         """Make a driver reload its saga if the ledger has a later version."""
         driver = self._in_memory.get(saga_id)
         if driver is not None and driver.stored.version < version:
-            self.nudge(saga_id)
+            self.request_reload(saga_id)
 
     def withdraw_held_calls(self) -> None:
         for driver in self._in_memory.values():
             driver.withdraw_held_calls()
 
     def begin_insert(self, saga_id: SagaId) -> None:
-        """Buffer nudges until `end_insert`.
+        """Buffer reload requests until `end_insert`.
 
         A new driver would not notice a command before its first call ends. An adopting driver decides at once.
         """
@@ -200,7 +200,7 @@ class Supervisor:
         if left:
             self._inserting[saga_id] = left
         else:
-            self._nudged.discard(saga_id)
+            self._reload_requests.discard(saga_id)
 
     async def adopt(self, stored: StoredSaga, *, is_admitted: bool = True) -> tuple[str, ...]:
         """Start a driver for a saga, unless the node is stopping, and return the saga's quota names.

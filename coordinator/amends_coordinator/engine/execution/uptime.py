@@ -1,7 +1,7 @@
 """Tracks how long this node has reached the ledger without a gap, and when other nodes left.
 
 A client cannot send heartbeats while the ledger is down or the node is frozen. Only silence within this interval counts
-towards an idle timeout (S12). For the same reason, a sleeping saga's timers count from when its last node left.
+towards an idle timeout (S12). For the same reason, an unloaded saga's timers count from when its last node left.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class IdleSagas:
     def _shrink(self, pool: Pool) -> None:
         while pool.must_drop_idle:
             saga_id = next(each for each in self._entries if self._memory.is_idle_in(each, pool))
-            self._memory.give_way(saga_id)
+            self._memory.evict(saga_id)
             self._release(saga_id, evicted=True)
 
     def _release_oldest(self, *, evicted: bool) -> None:

@@ -3,16 +3,16 @@
 Large sagas have a pool with a third of the budget, because each call copies their payloads several times. Small sagas
 have the rest, so they never wait for large ones. The large pool borrows up to another third, less the size of all other
 sagas. A pool admits sagas in order while it is less than three quarters full, so both together admit at most the
-budget. `quotas` keeps one participant's sagas from filling a pool.
+budget. `execution.quotas` keeps one participant's sagas from filling a pool.
 
 A saga above a sixth of the budget is oversized. One of those at a time runs outside the pools, so every saga fits
-in turn and a slow one delays only other oversized ones.
+eventually and a slow one delays only other oversized ones.
 
-Sagas grow as they run. One that has grown by a quarter gives way if the others alone fill its pool: it sends no further
+Sagas grow as they run. One that grows by a quarter is evicted if the others alone fill its pool: it sends no further
 call, leaves memory and queues again. It has made progress by then, and reloading costs at most five times that growth.
 
 A client's request loads its saga even if the pool is full, so that a commit or a report never waits for other sagas'
-calls (S12). That saga gives way at once: the request is stored, and a new call queues in the ledger. A saga that only
+calls (S12). That saga is evicted at once: the request is stored, and a new call queues in the ledger. A saga that only
 waits for its client's next request is idle. It takes no room from others, and leaves when its pool exceeds the limit.
 """
 
@@ -101,7 +101,7 @@ class MemoryBudget:
     def add(self, key: Hashable, saga: Saga, *, is_admitted: bool = True) -> None:
         """Count a saga until `remove`. The key is its id once it has a driver.
 
-        A saga that was not admitted gives way if its pool has no room.
+        A saga that was not admitted is evicted if its pool has no room.
         """
         step_bytes = added_step_bytes(saga)
         size = state_bytes(saga) + step_bytes
@@ -115,7 +115,7 @@ class MemoryBudget:
             self.on_excess(pool)
 
     def update(self, saga: Saga) -> None:
-        """Count a saga's new size, and decide whether it gives way."""
+        """Count a saga's new size, and decide whether it is evicted."""
         if (share := self._shares.get(saga.id)) is None:
             return
         self._count(share, -share.size_bytes)
@@ -150,7 +150,7 @@ class MemoryBudget:
         share = self._shares.get(saga_id)
         return share is not None and share.pool is pool and share.is_idle and not share.is_leaving
 
-    def give_way(self, saga_id: SagaId) -> None:
+    def evict(self, saga_id: SagaId) -> None:
         """Make a saga leave memory without sending a further call."""
         share = self._shares[saga_id]
         self._count(share, -share.size_bytes)
@@ -180,11 +180,11 @@ class MemoryBudget:
         return self.large.used_bytes + self.oversized.used_bytes > self._limit_bytes
 
     def is_leaving(self, saga_id: SagaId) -> bool:
-        """Whether a saga gives way, so that it must send no further call."""
+        """Whether a saga is evicted but still in memory, so that it must send no further call."""
         share = self._shares.get(saga_id)
         return share is not None and share.is_leaving
 
-    def is_wanted(self, saga_id: SagaId) -> bool:
+    def should_evict(self, saga_id: SagaId) -> bool:
         """Whether others need a saga's memory, so that it must not stay through a short wait."""
         if (share := self._shares.get(saga_id)) is None:
             return False

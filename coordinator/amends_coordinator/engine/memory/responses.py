@@ -44,7 +44,7 @@ class ResponseLimiter:
         self._waiting: dict[str, asyncio.Future[bool]] = {}  # by idempotency key
 
     def limits(self, method: str, step: str) -> bool:
-        """Whether a call must `acquire` its turn."""
+        """Whether a call must `acquire` a reservation."""
         expected_bytes = self._expected_bytes.get(method)
         return "." in step if expected_bytes is None else expected_bytes > 0
 
@@ -54,30 +54,30 @@ class ResponseLimiter:
         self._expected_bytes[method] = expected_bytes if expected_bytes > LARGE_BYTES else 0
 
     async def acquire(self, route: Route, key: str, timeout_s: float) -> bool:
-        """Wait for a turn, in order. Return False after a timeout or `withdraw`. Safe to cancel."""
+        """Wait for a reservation, in order. Return False after a timeout or `withdraw`. Safe to cancel."""
         calls, loop = self._calls.setdefault(route, _Calls()), asyncio.get_running_loop()
-        turn: asyncio.Future[bool] = loop.create_future()
-        calls.waiting[turn] = None
+        reservation: asyncio.Future[bool] = loop.create_future()
+        calls.waiting[reservation] = None
         self._admit(route, calls)
-        if turn.done():
+        if reservation.done():
             return True
-        self._waiting[key], timer = turn, loop.call_later(timeout_s, _deny, turn)
+        self._waiting[key], timer = reservation, loop.call_later(timeout_s, _deny, reservation)
         try:
-            return await turn
+            return await reservation
         except asyncio.CancelledError:
-            if not turn.cancelled() and turn.result():
+            if not reservation.cancelled() and reservation.result():
                 self.release(route)
             raise
         finally:
             timer.cancel()
-            calls.waiting.pop(turn, None)
-            if self._waiting.get(key) is turn:
+            calls.waiting.pop(reservation, None)
+            if self._waiting.get(key) is reservation:
                 del self._waiting[key]
 
     def withdraw(self, key: str) -> None:
-        """End a call's wait, if it has no turn yet."""
-        if (turn := self._waiting.get(key)) is not None:
-            _deny(turn)
+        """End a call's wait, if it has no reservation yet."""
+        if (reservation := self._waiting.get(key)) is not None:
+            _deny(reservation)
 
     def release(self, route: Route) -> None:
         calls = self._calls[route]
@@ -86,9 +86,9 @@ class ResponseLimiter:
 
     def _admit(self, route: Route, calls: _Calls) -> None:
         while calls.waiting and self._has_room(route.method, calls.count):
-            if not (turn := calls.waiting.popitem(last=False)[0]).done():
+            if not (reservation := calls.waiting.popitem(last=False)[0]).done():
                 calls.count += 1
-                turn.set_result(True)
+                reservation.set_result(True)
         if not calls.count:
             del self._calls[route]
 
@@ -98,6 +98,6 @@ class ResponseLimiter:
         return count < LEAST_CALL_COUNT or count * expected_bytes < self._limit_bytes
 
 
-def _deny(turn: asyncio.Future[bool]) -> None:
-    if not turn.done():
-        turn.set_result(False)
+def _deny(reservation: asyncio.Future[bool]) -> None:
+    if not reservation.done():
+        reservation.set_result(False)

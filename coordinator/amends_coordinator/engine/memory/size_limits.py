@@ -116,7 +116,7 @@ class SizeLimits:
         return self.exempt_until is not None and saga.created_time <= self.exempt_until
 
     def _is_forecast_due(self, before: Saga, saga: Saga, action: Intent, stored_bytes: int) -> bool:
-        """A forecast visits every item, so a fan-out cannot afford one per item."""
+        """Whether a step starts or the saga has grown enough. A forecast visits every item, so most items skip it."""
         group, _, index = action.step.partition(".")
         previous = saga.intent(item_name(StepName(group), int(index) - 1), ACTION) if index else None
         interval_bytes = self.saga_bytes // FORECAST_COUNT

@@ -152,7 +152,7 @@ def _sees_all(principal: Principal) -> bool:
 
 
 def _parsed(stored: StoredDefinition) -> SagaDefinition:
-    """A corrupt definition is empty here; its own RPCs report it."""
+    """Parse a definition, or return an empty one if it is corrupt. Its own RPCs report that."""
     try:
         return parse_definition(stored)
     except DescriptorError:

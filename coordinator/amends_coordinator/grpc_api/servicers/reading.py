@@ -74,12 +74,12 @@ class SagaReader:
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
         saga_id = _saga_id(request.saga_id)
         stored = _found(saga_id, await self._ledger.load_outline(saga_id))
-        queued = self._queue.turn(stored, _whole_bytes(stored))
+        queued = self._queue.reserve(stored, _whole_bytes(stored))
         del stored
-        turn, stored = await queued
+        reservation, stored = await queued
         definition = await self._definitions.of(stored)
         _, data = await self._encode(stored, definition, self._limit_bytes(context), request.allow_outline)
-        turn.start_sending()
+        reservation.start_sending()
         return data
 
     async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> bytes:
@@ -90,13 +90,13 @@ class SagaReader:
         checks.raise_if_any()
         names = [request.name, *request.further_names] if "/" in request.name else []
         steps = list(dict.fromkeys(map(_step_of, names)))
-        turn = await self._budget.reserve(BATCH_BYTES)
+        reservation = await self._budget.reserve(BATCH_BYTES)
         stored = _found(saga_id, await self._ledger.load_steps(saga_id, steps, limit_bytes=BATCH_BYTES))
         omitted = {step for step, _ in stored.omitted_intents}
         first_bytes = sum(size for (step, _), size in stored.omitted_intents.items() if step == steps[0])
         if (size_bytes := first_bytes + len(stored.saga.output or b"")) > (0 if steps else BATCH_BYTES):
-            turn.end()
-            turn = await self._budget.reserve(size_bytes)
+            reservation.end()
+            reservation = await self._budget.reserve(size_bytes)
         if first_bytes:
             stored = _found(saga_id, await self._ledger.load_steps(saga_id, steps[:1]))
         definition = await self._definitions.of(stored)
@@ -105,7 +105,7 @@ class SagaReader:
             is_loaded = name == request.name or ("/" in name and _step_of(name) not in omitted)
             return shown_payload(stored, definition, name) if is_loaded else None
 
-        turn.start_sending()
+        reservation.start_sending()
         return payload_response(request, find, limit_bytes=client_limit_bytes(context, lambda: DEFAULT_LIMIT_BYTES))
 
     async def WaitSaga(self, request: pb.WaitSagaRequest, _: Context) -> pb.WaitSagaResponse:
@@ -118,13 +118,13 @@ class SagaReader:
         if step is not None:
             await self._check_awaited_step(saga_id, step)
         stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
-        queued = self._queue.turn(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
+        queued = self._queue.reserve(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
         del stored
-        turn, stored = await queued
+        reservation, stored = await queued
         definition, response = await self._definitions.of(stored), pb.WaitSagaResponse()
         if step is not None:
             await self._write_result(response.step, stored, definition, step)
-        turn.start_sending()
+        reservation.start_sending()
         write_with_dead_letters(response.saga, stored, definition)
         return response
 
@@ -165,17 +165,17 @@ class SagaReader:
             try:
                 async for stored in changes:
                     if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
-                        queued = self._queue.turn(stored, _whole_bytes(stored), retries=True)
+                        queued = self._queue.reserve(stored, _whole_bytes(stored), retries=True)
                         del stored
-                        turn, stored = await queued  # noqa: PLW2901 - a later version replaces it
+                        reservation, stored = await queued  # noqa: PLW2901 - a later version replaces it
                         # Loaded once: it never changes, and a ledger outage must not end the stream.
                         definition = definition or await self._definitions.of(stored)
                         sent_version, data = await self._watch_message(
                             stored, definition, limit_bytes, request.allow_outline
                         )
-                        turn.start_sending()
+                        reservation.start_sending()
                         yield data
-                        turn.end()
+                        reservation.end()
                         del data
                     del stored  # an idle watch must not keep a large saga in memory
             except UnknownSagaError:
@@ -187,11 +187,11 @@ class SagaReader:
         While the saga runs, its client may also need the requests, to compare them with its own.
         """
         definition = await self._definitions.of(stored)
-        turn = await self._budget.reserve(_whole_bytes(stored))
+        reservation = await self._budget.reserve(_whole_bytes(stored))
         if stored.omitted_bytes:
             stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
             definition = definition.for_saga(stored.saga)
-        turn.start_sending()
+        reservation.start_sending()
         return SagaEncoder(stored, definition, ledger_name=self._ledger_name).encode(
             WHOLE_BYTES if context is None else self._limit_bytes(context),
             payload_limit_bytes=WHOLE_BYTES if stored.saga.state is RUNNING else self._saga_limit_bytes,
@@ -234,7 +234,7 @@ class SagaReader:
 
 
 async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, step: StepName) -> None:
-    """A masked response would reach a program as a wrong value, so a caller that may not see it gets an error."""
+    """Refuse a caller that may not see a whole response. A masked one would reach its program as a wrong value."""
     caller = current_caller.get()
     if (principal := caller.principal) is None or not caller.masked:
         return

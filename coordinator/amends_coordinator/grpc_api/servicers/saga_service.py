@@ -199,7 +199,7 @@ class SagaService:
 
 
 def _sender(context: Context) -> Sender:
-    """Every SDK release that has dataclass payloads states its receive limit."""
+    """Return the kind of client. Every SDK release that has dataclass payloads states its receive limit."""
     headers = dict(iter(context.invocation_metadata() or ()))
     if MAX_RESPONSE_BYTES in headers:
         return Sender.SDK

@@ -3,7 +3,7 @@
 Each request has the admission, validation, errors, deadline and cancellation of a unary call. Memory is bounded in both
 directions: reading pauses while a client exceeds its capacity, and responses beyond `UNREAD_BYTES` are replaced by a
 marker that makes the client repeat the call. Client-driven requests beyond `RECEIVED_BYTES` get the same marker.
-So does a large request while others wait for their turn, because a unary call can wait unread.
+So does a large request while others wait for memory, because a unary call can wait unread.
 
 A client sends a step's descriptors once, and then only their digest. The cache holds plain bytes, under the principal
 that sent them and a digest that this node computed, so no caller can read or replace another's entry. It saves only the

@@ -1,6 +1,6 @@
 """Releases the sagas of a node that stops or was fenced.
 
-Only an interrupted saga is written: it loses its owner and becomes due. A sleeping saga keeps its row and its due time.
+Only an interrupted saga is written: it loses its owner and becomes due. An unloaded saga keeps its row and due time.
 It counts as unowned once its node is marked as released, and so does a saga that is paused after a restore.
 
 A release reads the node's sagas in pages, newest first. Each page has its own transaction and is idempotent.

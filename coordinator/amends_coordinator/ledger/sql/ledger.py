@@ -128,7 +128,7 @@ class SqlLedger:
     Args:
         dialect: The database.
         read_connections: The maximum number of concurrent queries.
-        patience_s: How long a write is retried before it raises `LedgerUnavailableError`.
+        retry_timeout_s: How long a write is retried before it raises `LedgerUnavailableError`.
     """
 
     def __init__(
@@ -348,7 +348,7 @@ class SqlLedger:
         return selector.result(each for each in loaded if isinstance(each, StoredSaga) and each.owner == access.node)
 
     async def _load_claimed(self, ids: Sequence[SagaId]) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
-        """A saga that gets many commands leaves memory after each, so its rows are usually remembered."""
+        """Load claimed sagas, from `RecentSagas` if possible. A saga that gets many commands is claimed after each."""
         known: dict[SagaId, StoredSaga] = {}
         for saga_id in ids:
             if saga_id in self._recent:

@@ -38,7 +38,7 @@ SLICE = 500
 STRANDED_PER_CLAIM = 100
 
 IS_UNOWNED = or_(saga.c.owner.is_(None), exists().where(node.c.node_id == saga.c.owner, node.c.released))
-"""A sleeping or ended saga keeps the id of its last owner, and can become due after that node is gone."""
+"""An unloaded or ended saga keeps the id of its last owner, and can become due after that node is gone."""
 
 IS_IN_FLIGHT = and_(
     intent.c.state == IntentState.PENDING.value,
@@ -176,7 +176,7 @@ def clear_crashes(connection: Connection, ids: Sequence[SagaId]) -> None:
 
 
 def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
-    """The row is locked in its own statement, so that the update sees the intents of the owner's last commit."""
+    """Take a saga unless its owner has a call in flight. Locking first lets the update see the latest intents."""
     movable = (saga.c.id == saga_id, saga.c.owner.is_distinct_from(node_id), saga.c.format <= FORMAT, ~IS_SUSPECT)
     if lock_sagas(connection, *movable, PAUSED_TIME.is_(None)):
         in_flight = exists().where(intent.c.saga_id == saga_id, IS_IN_FLIGHT)

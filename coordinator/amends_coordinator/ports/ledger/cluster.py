@@ -105,7 +105,7 @@ class ClusterStore(Protocol):
         """Make the sagas of fenced nodes unowned. Locked rows are left to a later call.
 
         An interrupted saga also becomes due and counts a crash. A saga is interrupted if it has a call in flight, was
-        claimed but not yet written, or has a timer from before the clock went back. Any other saga is asleep, and
+        claimed but not yet written, or has a timer from before the clock went back. Any other saga is unloaded, and
         keeps its version and due time.
         """
         ...

@@ -1,4 +1,4 @@
-"""A node that stops or crashes leaves its sleeping sagas as they are."""
+"""A node that stops or crashes leaves its unloaded sagas as they are."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ LATER = after(10**9)
 HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, quota_queue("shop")
 
 
-def sleeper(saga_id, due_time=LATER, **changes):
+def unloaded(saga_id, due_time=LATER, **changes):
     waiting = replace(intent("reserve"), **{"next_attempt_time": due_time} | changes)
     return replace(saga(saga_id), intents=(waiting,), due_time=due_time)
 
@@ -39,28 +39,28 @@ def hand_over(request, rig):
     return hand_over
 
 
-async def test_sleeping_sagas_are_not_written_and_wake_when_due(rig, hand_over):
+async def test_unloaded_sagas_are_not_written_and_wake_when_due(rig, hand_over):
     """L1, S7."""
     first = await opened(rig)
-    sleepers = {
-        "retry": new(sleeper("retry")),
-        "signal": new(sleeper("signal", state=IntentState.WAITING)),
-        "effect": new(sleeper("effect", method="", next_attempt_time=None)),
-        "parked": new(sleeper("parked", None, state=IntentState.PARKED)),
-        "held": replace(new(sleeper("held", START)), waits_for=HOLD),
-        "queued": replace(new(sleeper("queued", START)), waits_for=QUOTA),
+    sagas = {
+        "retry": new(unloaded("retry")),
+        "signal": new(unloaded("signal", state=IntentState.WAITING)),
+        "effect": new(unloaded("effect", method="", next_attempt_time=None)),
+        "parked": new(unloaded("parked", None, state=IntentState.PARKED)),
+        "held": replace(new(unloaded("held", START)), waits_for=HOLD),
+        "queued": replace(new(unloaded("queued", START)), waits_for=QUOTA),
     }
-    await asyncio.gather(*map(first.start, sleepers.values()))
-    before = [await first.load(saga_id) for saga_id in sleepers]
+    await asyncio.gather(*map(first.start, sagas.values()))
+    before = [await first.load(saga_id) for saga_id in sagas]
     second = await hand_over(first)
     await second.reschedule_future(after(1))
     assert await claim(second, after(1), room=ClaimQuota(each=9, left={HOLD: 0, QUOTA: 0})) == []
-    assert [await second.load(saga_id) for saga_id in sleepers] == [replace(each, owner=None) for each in before]
+    assert [await second.load(saga_id) for saga_id in sagas] == [replace(each, owner=None) for each in before]
     assert (await second.measure(after(1))).oldest_due_time == START
     woken = {each.saga.id: (each.owner, each.version, each.crash_count) for each in await claim(second, LATER)}
-    assert woken == dict.fromkeys(sleepers.keys() - {"parked"}, ("node-2", 2, 0))
+    assert woken == dict.fromkeys(sagas.keys() - {"parked"}, ("node-2", 2, 0))
     with pytest.raises(SupersededError):
-        await second.append(write(sleeper("retry"), 1))
+        await second.append(write(unloaded("retry"), 1))
     await second.close()
 
 
@@ -68,10 +68,10 @@ async def test_interrupted_sagas_are_found_on_every_page(rig, hand_over, monkeyp
     """L1: a timer that is newer than its saga was set before the clock went back."""
     monkeypatch.setattr(handover, "SLICE", 2)
     first = await opened(rig)
-    interrupted = [sleeper("timer", updated_time=after(5))]
+    interrupted = [unloaded("timer", updated_time=after(5))]
     for state in (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATED):
         for number in range(3):
-            await first.start(new(replace(sleeper(f"{state}-{number}-sleeps"), state=state)))
+            await first.start(new(replace(unloaded(f"{state}-{number}-unloaded"), state=state)))
             interrupted.append(replace(saga(f"{state}-{number}", due_time=LATER), state=state))
     await asyncio.gather(*(first.start(new(each)) for each in interrupted))
     second = await hand_over(first)
@@ -82,7 +82,7 @@ async def test_interrupted_sagas_are_found_on_every_page(rig, hand_over, monkeyp
 async def test_saga_that_crashes_its_node_while_loading_counts_crashes(rig):
     """L2: it never has a call in flight."""
     ledger = await opened(rig)
-    await ledger.start(new(sleeper("poison")))
+    await ledger.start(new(unloaded("poison")))
     for crashes in range(3):
         await rig.crash(ledger)
         ledger = await opened(rig, f"next-{crashes}")

@@ -538,7 +538,10 @@ def measure(connection: Connection, now: Instant) -> Measures:
 
 
 def _oldest_stalled_time(connection: Connection) -> Instant | None:
-    """Only a poll is still pending after a successful attempt. The subquery keeps ended sagas' intents unread."""
+    """Return the earliest progress time among the sagas that retry a call.
+
+    Only a poll is still pending after a successful attempt. The subquery keeps ended sagas' intents unread.
+    """
     saga, intent = schema.saga, schema.intent
     retried = (
         select(intent.c.position)
