@@ -9,9 +9,9 @@ if find_spec("google.adk") is None:
         'amends.adk needs google-adk. In a checkout, run: pip install ".[adk]"', name="google.adk"
     )
 
+from amends.adk._actions.stage import saga_stage
+from amends.adk._actions.tool import saga_tool
 from amends.adk._run import NotInSagaError, current_saga
 from amends.adk._sequence import SagaSequence
-from amends.adk._stage import saga_stage
-from amends.adk._tool import saga_tool
 
 __all__ = ["NotInSagaError", "SagaSequence", "current_saga", "saga_stage", "saga_tool"]

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, cast
 from google.adk.errors import StaleSessionError
 
 from amends._client.effect import describe
-from amends.adk._history import REMARKS, STATE_KEYS, text_of
-from amends.adk._restarts import Restarts
-from amends.adk._resume import Progress
-from amends.adk._steps import call_digest
-from amends.adk._values import secrets_in
+from amends.adk._payloads.json_values import secrets_in
+from amends.adk._records.history import REMARKS, STATE_KEYS, text_of
+from amends.adk._records.steps import call_digest
+from amends.adk._repairs.resume import Progress
+from amends.adk._restarts.skipped_steps import Restarts
 from amends.errors import AmendsError, CoordinatorUnavailableError, DriverReplacedError
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
     from amends._client.client import SagaClient
     from amends._client.open_saga import OpenSaga
-    from amends.adk._given import Given
-    from amends.adk._history import History
-    from amends.adk._steps import Steps
+    from amends.adk._caller_state.snapshot import Given
+    from amends.adk._records.history import History
+    from amends.adk._records.steps import Steps
 
 
 _SHORTEST_SECRET = 3  # Shorter texts occur in any sentence.

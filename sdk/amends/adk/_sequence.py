@@ -25,13 +25,37 @@ from amends._client.handle import rollback_error
 from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
-from amends.adk._agents import asking, earlier_abort, in_order, is_waiting, new_event, note_assignment, run_agents
-from amends.adk._append import serialize_appends
-from amends.adk._arguments import InvalidInputError, problems_in
-from amends.adk._assignments import watch_assignments
-from amends.adk._forgotten import forgotten_sagas
-from amends.adk._given import Given, running_node
-from amends.adk._history import (
+from amends.adk._actions.stage import SagaStage
+from amends.adk._caller_state.assignments import watch_assignments
+from amends.adk._caller_state.snapshot import Given, running_node
+from amends.adk._callers.agent_tool import OuterCall, result_for_schema, written_in_tool
+from amends.adk._callers.restarted_nodes import forgotten_sagas
+from amends.adk._callers.saga_results import (
+    RESULT_KEYS,
+    STATUSES,
+    Outcome,
+    outcome_state,
+    results_in,
+    show_results,
+    watch_nodes,
+)
+from amends.adk._callers.saga_selection import Place, on_call_branch, tool_above
+from amends.adk._internals import serialize_appends
+from amends.adk._metadata import keep_metadata
+from amends.adk._payloads.arguments import InvalidInputError, problems_in
+from amends.adk._pipeline.deploys import changed_layout, layout_of
+from amends.adk._pipeline.inherited_steps import check_guess, fail_unless_rejected, keep_finished
+from amends.adk._pipeline.sub_agents import (
+    asking,
+    earlier_abort,
+    in_order,
+    is_waiting,
+    new_event,
+    note_assignment,
+    run_agents,
+)
+from amends.adk._pipeline.unsent_messages import append_to_copy, cannot_repeat, earlier_context, has_stage
+from amends.adk._records.history import (
     CLOSED,
     CONTINUES,
     GIVEN,
@@ -46,28 +70,20 @@ from amends.adk._history import (
     Record,
     descendants,
 )
-from amends.adk._inherited import check_guess, fail_unless_rejected, keep_finished
-from amends.adk._layout import changed_layout, layout_of
-from amends.adk._metadata import keep_metadata
-from amends.adk._outer_call import OuterCall, result_for_schema, written_in_tool
-from amends.adk._own_steps import (
+from amends.adk._records.steps import Steps, read_saga, slug
+from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
+from amends.adk._repairs.resume import load_invocation, reload_session
+from amends.adk._repairs.routing import hand_over, other_asker
+from amends.adk._replay.own_steps import (
     hide_records,
     judge_skipped,
     record_result,
     step_claimed,
     step_requested,
 )
-from amends.adk._place import Place, on_call_branch, tool_above
-from amends.adk._reruns import ADVICE
-from amends.adk._results import RESULT_KEYS, STATUSES, Outcome, outcome_state, results_in, show_results, watch_nodes
-from amends.adk._resume import load_invocation, reload_session
-from amends.adk._routing import hand_over, other_asker
+from amends.adk._restarts.reruns import ADVICE
 from amends.adk._run import CURRENT, Run, labels_of
-from amends.adk._stage import SagaStage
-from amends.adk._state import FreshState, output_keys
-from amends.adk._steps import Steps, read_saga, slug
-from amends.adk._unsent import append_to_copy, cannot_repeat, earlier_context, has_stage
-from amends.adk._watcher import WATCHER, model_failure, observe_delegated, with_watcher
+from amends.adk._stale_input import FreshState, output_keys
 from amends.errors import (
     AmendsError,
     DefinitionError,

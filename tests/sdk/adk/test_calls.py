@@ -8,8 +8,8 @@ from google.adk.events import Event
 from google.adk.workflow import RetryConfig
 from google.genai import types
 
-from amends.adk._calls import unfinished_call
-from amends.adk._history import tool_calls
+from amends.adk._records.history import tool_calls
+from amends.adk._repairs.unfinished_calls import unfinished_call
 from tests.sdk.adk.apps import end_invocation
 from tests.sdk.adk.chat import agent, effects, rehearsed
 from tests.sdk.adk.processes import answer

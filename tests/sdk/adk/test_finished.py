@@ -6,7 +6,7 @@ from google.adk.tools import AgentTool, LongRunningFunctionTool
 from google.adk.workflow import RetryConfig, Workflow
 
 from amends.adk import saga_tool
-from amends.adk._history import text_of
+from amends.adk._records.history import text_of
 from tests.sdk.adk.apps import pending
 from tests.sdk.adk.chat import agent, effects, rehearsed, work
 from tests.sdk.adk.test_calls import as_node

@@ -6,7 +6,7 @@ from datetime import date
 import pytest
 from pydantic import BaseModel, Field, field_validator
 
-from amends.adk._arguments import Arguments, InvalidInputError
+from amends.adk._payloads.arguments import Arguments, InvalidInputError
 from vault.v1.vault_pb2 import StoreRequest
 
 

@@ -18,8 +18,8 @@ from google.genai import types
 
 from amends import DriverReplacedError
 from amends.adk import current_saga
-from amends.adk._arguments import Arguments
-from amends.adk._history import REPEATED, records, text_of
+from amends.adk._payloads.arguments import Arguments
+from amends.adk._records.history import REPEATED, records, text_of
 from amends.adk._run import CURRENT
 from amends.testing import Rehearsal, StuckError, run
 from amends.v1.saga_pb2 import Saga
@@ -390,7 +390,7 @@ def run_seed(seed):
         with (
             warnings.catch_warnings(),
             patch.object(logging.getLogger("amends.adk"), "warning", world.warn),
-            patch("amends.adk._steps.Arguments", SHARED_ARGUMENTS),
+            patch("amends.adk._records.steps.Arguments", SHARED_ARGUMENTS),
         ):
             warnings.filterwarnings("ignore", ADK_WARNINGS)
             run(scenario, seed=seed, longest=timedelta(hours=3))

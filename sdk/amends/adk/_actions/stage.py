@@ -1,0 +1,373 @@
+"""`saga_stage`: an agent without a model that calls one step."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import cache
+from itertools import count, dropwhile, takewhile
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.base_agent import BaseAgent
+from google.adk.events import Event, EventActions
+from google.adk.tools.tool_confirmation import ToolConfirmation
+from google.genai import types
+from pydantic import Field
+
+from amends._client.handle import action_intent, unpack
+from amends._client.step_requests import DeferOptions
+from amends._definition.payloads import from_message
+from amends.adk._actions.approvals import check_unedited
+from amends.adk._payloads.arguments import InvalidInputError
+from amends.adk._payloads.json_values import canonical
+from amends.adk._payloads.protobuf import Json
+from amends.adk._pipeline.sub_agents import new_event
+from amends.adk._records.history import CONFIRMATION, READ, STEP, writes
+from amends.adk._records.outputs import SOURCE, output_delta
+from amends.adk._records.steps import Action, Request, Result, Steps, call_of, digest, read_saga, slug, stage_digest
+from amends.adk._replay.finished_turns import check_repeat
+from amends.adk._replay.own_steps import open_turns, record_dropped
+from amends.adk._replay.past_events import stage_event
+from amends.adk._replay.past_state import replay
+from amends.adk._replay.turn_matching import assume_sent, cancel_turn, note_replay, reuse_step
+from amends.adk._restarts.reruns import ADVICE, CODE, SAME_ITEMS, fact
+from amends.adk._restarts.skipped_steps import custom_children
+from amends.adk._run import Run, current_run, labels_of
+from amends.adk._stale_input import FreshState, StaleInputError, is_run_of, output_keys
+from amends.errors import AmendsError, DefinitionError, DriverReplacedError, SagaNotRunningError
+from amends.v1.saga_pb2 import Saga
+
+if TYPE_CHECKING:
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.protobuf.message import Message
+
+    from amends._client.open_saga import OpenSaga
+    from amends._definition.methods import MethodLike
+
+_Changes = list[tuple[object, object]]
+FOLLOW_UP_WAIT = timedelta(minutes=1)
+_MAX_UNUSED_APPROVALS = 2
+_DIGITS = re.compile(r"\d+")
+_FOLLOW_UP_OPTIONS = {"lookup", *DeferOptions.__optional_keys__}
+
+
+def saga_stage(
+    step: MethodLike[Any, Any],
+    *,
+    input_key: str = "",
+    request: Callable[[Mapping[str, Any]], object] | None = None,
+    output_key: str = "",
+    name: str = "",
+    require_confirmation: bool = False,
+    **options: Any,
+) -> BaseAgent:
+    """Make a step an agent for a `SagaSequence`. It has no model: it validates its input and calls the step once.
+
+    Input that is invalid, or left over from an earlier invocation, rolls the saga back. So does a rejection.
+
+    Args:
+        step: A function step or a `Method`.
+        input_key: The session state key that holds the request, as a dict or as JSON text. After the outcome, plain
+            text also fills a request that has one required field. This invocation must have written the key.
+        request: Builds the request from the session state, in place of `input_key`. It may return a dict.
+        output_key: A session state key that receives the response.
+        name: The agent's name. Default: the step's name. A sequence numbers equal names, as in "reserve_2".
+        require_confirmation: Pause until the user approves the request. A refusal rolls the saga back.
+        **options: Passed to `OpenSaga.call`, for example `read_only=True` or `timeout=`.
+
+    Raises:
+        DefinitionError: The stage needs exactly one of `input_key` and `request`. `SagaSequence` raises it if a stage
+            in `sub_agents` has no compensation and is not read-only.
+    """
+    action = Action("saga_stage", step, name, options)
+    if (input_key and request) or not (input_key or request or not action.arguments.message.DESCRIPTOR.fields):
+        raise DefinitionError(f"stage {action.name} needs either input_key or request")
+    if request is not None and not callable(request):  # pyright: ignore[reportUnnecessaryComparison] - untyped callers
+        raise DefinitionError(f"stage {action.name}: request must be a function of the session state")
+    return SagaStage(
+        name=action.name,
+        description=action.description,
+        action=action,
+        input_key=input_key,
+        request=request,
+        output_key=output_key,
+        require_confirmation=require_confirmation,
+        is_named_by_step=not name,
+    )
+
+
+class SagaStage(BaseAgent):
+    """See `saga_stage`."""
+
+    action: Action = Field(exclude=True)
+    input_key: str
+    request: Callable[[Mapping[str, Any]], object] | None = Field(exclude=True)
+    output_key: str
+    require_confirmation: bool
+    is_named_by_step: bool
+
+    async def _run_async_impl(self, ctx: InvocationContext) -> AsyncGenerator[Event]:
+        """Implement ADK's hook for custom agents."""
+        run = current_run()
+        try:
+            await _load_follow_ups(run)
+            request = self._request(run, ctx)
+            reused = await (self._sent_step if run.is_decided else self._repeated_step)(run, ctx, request)
+            event = None if reused else await self._ask_or_call(run, ctx, request)
+        except (InvalidInputError, StaleInputError) as error:
+            await run.fail(invalid := InvalidInputError(run.redact(f"stage {self.name} did not run: {error}")))
+            raise invalid from None
+        except Exception as error:
+            await run.fail(error)
+            raise
+        if event:
+            yield event
+            await record_dropped(run, ctx, event)
+        elif copy := stage_event(run, reused):
+            yield copy
+
+    _run_live_impl = _run_async_impl
+
+    async def _ask_or_call(self, run: Run, ctx: InvocationContext, request: Request) -> Event:
+        self._check_replay(run, ctx, request)
+        if not run.is_decided:
+            check_repeat(run, request)
+        ready = self._confirmed(run, ctx, request)
+        if isinstance(ready, Event):
+            self._check_approvals(run)
+            return ready
+        return await self._call(run, ctx, ready)
+
+    async def differences(self, run: Run, ctx: InvocationContext, earlier: Event) -> _Changes | None:
+        """Compare the request with that of a finished run of this stage. Return None if it cannot be built."""
+        events = [each for each in run.history.events() if each.id not in run.restarts.loaded]
+        if self.request is None and not any(writes(each, self.input_key) for each in events):
+            return []
+        return await self._compare(run, ctx, earlier, {each.id for each in events})
+
+    async def _compare(self, run: Run, ctx: InvocationContext, earlier: Event, kept: set[str]) -> _Changes | None:
+        """Compare on the state that `earlier` saw, changed only by the custom callers and the `kept` events."""
+        step, callers = (earlier.custom_metadata or {})[STEP], run.restarts.custom_callers(self.name)
+        if run.is_decided:
+            await _load_follow_up(run, step)
+        later = dropwhile(lambda each: each.id != earlier.id, run.history.events())
+        past = _without(run, {each.id for each in later if each.author not in callers} - kept)
+        ctx = ctx.model_copy(update={"session": past.ctx.session})
+        with suppress(Exception):
+            return self._differences(run, self._request(past, ctx), step, lambda: self._request(past, ctx).build())
+        return None
+
+    def _differences(self, run: Run, request: Request, step: str, again: Callable[[], Message]) -> _Changes:
+        """Compare a request with a step's. Values that change on each call are no difference, but a doubt."""
+        changes = run.steps.differences(request, step, again)
+        if not (changes or run.steps.is_equal(request, step, None)):
+            for name in custom_children(run.restarts.paths[self.name]):
+                run.restarts.doubts.of[name].is_varying = True
+        return changes
+
+    async def _sent_step(self, run: Run, ctx: InvocationContext, request: Request) -> str:
+        """Return the step with which an earlier run has sent this request after the outcome, or "".
+
+        Raises:
+            AmendsError: The request may be a sent one with another draft or time.
+        """
+        sent = [each for each in run.restarts.sent if each.author == self.name and not request.delegated]
+        again = cache(lambda: self._request(run, ctx).build())
+        for each in sent:
+            await _load_follow_up(run, step := (each.custom_metadata or {})[STEP])
+            if not self._differences(run, request, step, again):
+                run.restarts.sent.remove(each)
+                assume_sent(run, custom_children(run.restarts.paths[self.name]))
+                cancel_turn(run, self.name)
+                return str(step)
+        for each in sent:
+            changes = await self._compare(run, ctx, each, set())
+            if all(_DIGITS.sub("", str(old)) == _DIGITS.sub("", str(new)) for old, new in changes or ()):
+                problem = "only digits differ from" if changes else "its request may repeat"
+                raise AmendsError(f"{self.name} started again, and {problem} a request that it has sent: {ADVICE}")
+        return ""
+
+    def _check_replay(self, run: Run, ctx: InvocationContext, request: Request) -> None:
+        """Refuse to send a recorded request in place of another item's."""
+        note_replay(run, request)
+        if run.is_decided and (reason := run.repeated_turn()):
+            raise AmendsError(reason)
+        if run.is_decided or request.delegated or not run.restarts.custom_callers(self.name):
+            return
+        step = run.steps.step_of(request)
+        if step and self._differences(run, request, step, lambda: self._request(run, ctx).build()):
+            raise AmendsError(f"stage {self.name} started again with another request than step {step}: {SAME_ITEMS}")
+        finished = {(each.custom_metadata or {})[STEP] for each in run.restarts.sent} | run.restarts.received
+        if step in finished and not self.action.options.get("read_only"):  # A retry, or a dropped event.
+            run.restarts.reruns.reused.update(open_turns(run))
+
+    def _check_approvals(self, run: Run) -> None:
+        """Refuse to ask a third time. Each answer restarts the custom agents above, which may change the request."""
+        since = takewhile(lambda each: not is_run_of(self, each), reversed(run.history.events()))
+        asked = {call.id for each in since if each.author == self.name for call in each.get_function_calls()}
+        if len(asked) >= _MAX_UNUSED_APPROVALS and (callers := run.restarts.custom_callers(self.name)):
+            advice = SAME_ITEMS if run.is_strict else ADVICE
+            raise AmendsError(
+                f"{callers[-1]} started again, and {self.name} has another request after each approval: {advice}"
+            )
+
+    async def _repeated_step(self, run: Run, ctx: InvocationContext, request: Request) -> str:
+        """Return the step of a finished turn whose request a rerun repeats, or "". The stage then stores no event."""
+        reruns = run.restarts.reruns
+        if not (around := reruns.around(open_turns(run))):
+            return ""
+        is_own_turn = [each.agent for each in around] == [self.name]
+        asked, run.asked = run.asked, {}
+        is_approved = self.require_confirmation and isinstance(self._confirmed(run, ctx, request), Request)
+        run.asked = asked
+        again = cache(lambda: self._request(run, ctx).build())
+        if not (result := await reuse_step(run, request, again, may_be_due=is_approved or not is_own_turn)):
+            if any(each.agent in run.restarts.kept for each in around) and again() == request.build():
+                reruns.add([each.agent for each in around], fact(CODE, self.name, request.call))
+            return ""
+        if self.output_key:
+            await replay(run, self.name, output_delta(self.output_key, result, ctx.session.state))
+        if is_own_turn:
+            reruns.left[self.name] -= not reruns.is_judged(around[0])
+            cancel_turn(run, self.name)
+        return result.step
+
+    def _confirmed(self, run: Run, ctx: InvocationContext, request: Request) -> Request | Event:
+        """Return the request that the user has approved, or else a request for confirmation in ADK's format.
+
+        Every answer here is an approval: `run_agents` fails on a decline before any agent runs.
+        """
+        if not self.require_confirmation or (not run.is_decided and run.steps.step_of(request)):
+            return request
+        first = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
+        answered = {each.call.id: each for each in run.history.calls() if each.answer}
+        # An equal stage may have asked before the outcome. A repeat of that answer must not approve this request.
+        earlier = {each.call.id for each in run.whole.calls()} - {each.call.id for each in run.history.calls()}
+        keys = list(takewhile({*answered, *earlier}.__contains__, (f"{first}-{number}" for number in count())))
+        last = answered.get(keys[-1]) if keys else None
+        message, key = request.build(), f"{first}-{len(keys)}"
+        shown = (last.call.args or {})["originalFunctionCall"]["args"] if last else None
+        if last and last.answer and shown:
+            check_unedited(self.name, ToolConfirmation.from_response_dict(last.answer.response or {}), shown)
+        if shown is not None and (approved := self.action.arguments.approved(message, shown)) is not None:
+            return replace(request, build=lambda: approved)
+        call: Json = {"id": f"{key}-call", "name": self.name, "args": self.action.arguments.shown(message)}
+        confirmation = {"hint": f"Approve or decline the call of {self.name}.", "confirmed": False}
+        arguments = {"originalFunctionCall": call, "toolConfirmation": confirmation}
+        part = types.Part(function_call=types.FunctionCall(id=key, name=CONFIRMATION, args=arguments))
+        run.asked[key] = self.name
+        return new_event(ctx, content=types.ModelContent([part]), long_running_tool_ids={key})
+
+    async def _call(self, run: Run, ctx: InvocationContext, request: Request) -> Event:
+        result = await (self._follow_up(run, request) if run.is_decided else run.steps.run(request))
+        assert result is not None
+        run.staged.setdefault(self.name, {})[result.step] = ctx.branch
+        if ctx.is_resumable:
+            ctx.set_agent_state(self.name, end_of_agent=True)
+        state = output_delta(self.output_key, result, ctx.session.state) if self.output_key else {}
+        actions = EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None)
+        return new_event(ctx, actions, custom_metadata={STEP: result.step, READ: sorted(run.read)})
+
+    def _request(self, run: Run, ctx: InvocationContext) -> Request:
+        state, delegate = FreshState(run, ctx, self), run.delegate_of(ctx.session)
+        given = state.validated(self._input(run, state), self.action.method.request)
+        events = [*run.history.events(), *run.delegated]
+        steps = [
+            (each.custom_metadata or {})[STEP] for each in events if is_run_of(self, each) and each.branch == ctx.branch
+        ]
+        # A custom agent may not have yielded the event of an earlier run.
+        unlisted = {step for step, branch in run.staged.get(self.name, {}).items() if branch == ctx.branch} - set(steps)
+        earlier = len(steps) + len(unlisted)
+        call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier)
+
+        @cache
+        def build() -> Message:
+            state.check_request(self.action.method.request, message := self.action.arguments.parse(given))
+            return message
+
+        # `request` may generate values, so the state that it read identifies the input.
+        return Request(
+            self.action, self.name, call, state.read, build, repeatable=True, delegated=bool(delegate), given=given
+        )
+
+    def _input(self, run: Run, state: FreshState) -> object:
+        if self.request:
+            with state.hiding_secrets():
+                return self.request(state)
+        if not self.input_key:
+            return dict[str, Any]()
+        state.write_of(self.input_key, required=True)
+        value = state[self.input_key]
+        return self.action.arguments.from_text(value, allow_prose=run.is_decided) if isinstance(value, str) else value
+
+    async def _follow_up(self, run: Run, request: Request) -> Result:
+        """Commit a saga that has only this step. Its id is derived, so a resumed run finds it and sends nothing."""
+        method, name, parent = self.action.method, slug(self.action.name), run.steps.saga.saga_id
+        options = {key: value for key, value in self.action.options.items() if key in _FOLLOW_UP_OPTIONS}
+        number, attempt = run.steps.follow_up_number(request), 0
+        while True:  # A crash before the commit leaves an empty saga, which rolls back.
+            saga_id = f"{parent}-{digest(request.call, self.name, number, attempt := attempt + 1)}"
+            async with _open_follow_up(run, saga_id) as saga:
+                found = await read_saga(saga)
+                if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
+                    value = from_message(method.request, request.build())
+                    with suppress(DriverReplacedError, SagaNotRunningError):  # A concurrent run commits it.
+                        await saga.commit(then=[saga.defer(name, method, value, **options)])
+                saga.detach()
+                if found.state in (Saga.STATE_RUNNING, Saga.STATE_COMMITTED):
+                    await run.client.handle(slug(run.sequence.name), saga_id).result(FOLLOW_UP_WAIT)
+                    intent = run.steps.follow_ups[saga_id] = action_intent(await read_saga(saga), name)
+                    return Result(
+                        saga_id, unpack(intent.response, method.response, f"the response of stage {self.name}")
+                    )
+
+
+def recorded_outputs(agents: list[BaseAgent], steps: Steps, ctx: InvocationContext) -> dict[str, Any]:
+    """Return the agents' outputs as the ledger has them. A lost one is None, so that no earlier order's remains."""
+    results = {call_of(name): Result(name, response) for name, response in steps.responses().items()}
+    state: dict[str, Any] = {}
+    for agent in agents:
+        state |= {key: None for key in output_keys([agent]) if not key.startswith(("user:", "app:"))}
+        result = results.get(stage_digest(agent.name, ctx.branch or "", 0))
+        if isinstance(agent, SagaStage) and agent.output_key and result:
+            state |= output_delta(agent.output_key, result, ctx.session.state)
+    return state
+
+
+def _without(run: Run, dropped: set[str]) -> Run:
+    """Return a run on a copy of the session that lacks these events and their state changes."""
+    session = run.ctx.session
+    events = [each for each in session.events if each.id not in dropped]
+    before = {key: value for each in events for key, value in each.actions.state_delta.items()}
+    changed = {key for each in session.events if each.id in dropped for key in each.actions.state_delta}
+    changed |= {key for key, value in run.restarts.inputs.replayed.items() if session.state.get(key) is value}
+    state = {key: value for key, value in session.state.items() if key not in changed}
+    state |= {key: before[key] for key in changed & before.keys()}
+    session = session.model_copy(update={"events": events, "state": state})
+    whole = replace(run.whole, session=session)
+    history = replace(run.history, session=session) if run.is_decided else whole
+    return replace(run, ctx=run.ctx.model_copy(update={"session": session}), history=history, whole=whole)
+
+
+def _open_follow_up(run: Run, saga_id: str) -> OpenSaga:
+    """Use the sequence's saga name, so that one grant in a token covers both sagas."""
+    name, labels = slug(run.sequence.name), {**labels_of(run.ctx), "adk.follows": run.steps.saga.saga_id}
+    return run.client.open(saga_id, name=name, labels=labels, wait_timeout=FOLLOW_UP_WAIT, resume=True)
+
+
+async def _load_follow_ups(run: Run) -> None:
+    """Fetch the responses with sensitive fields that stages stored after the outcome and before a resume."""
+    changes = (each.actions.state_delta for each in run.history.events() if run.is_decided)
+    sources = {value for each in changes for key, value in each.items() if key.endswith(SOURCE) and value}
+    for saga_id in sources:
+        await _load_follow_up(run, saga_id)
+
+
+async def _load_follow_up(run: Run, saga_id: str) -> None:
+    if saga_id not in run.steps.follow_ups:
+        async with _open_follow_up(run, saga_id) as saga:
+            run.steps.follow_ups[saga_id] = (await read_saga(saga)).intents[0]
+            saga.detach()

@@ -1,0 +1,67 @@
+"""The sequential, parallel and loop agents between a custom agent and a sequence.
+
+A *turn* is one run of such a group. After a restart, a group that had ended starts a new turn. An unfinished one
+continues where it stopped, whatever item the custom agent has given it, and so may skip the sequence.
+"""
+
+from __future__ import annotations
+
+from itertools import dropwhile, takewhile
+from typing import TYPE_CHECKING
+
+from amends.adk._records.history import USER, ancestors
+from amends.adk._repairs.resume import is_loop
+from amends.adk._restarts.skipped_steps import is_custom
+
+if TYPE_CHECKING:
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.events import Event
+
+    from amends.adk._records.history import Record
+
+
+class Groups:
+    """Reads the groups' turns from an invocation's events.
+
+    Attributes:
+        agents: The groups, innermost first.
+    """
+
+    def __init__(self, sequence: BaseAgent, events: list[Event]) -> None:
+        parents = list(ancestors(sequence))
+        self.agents = list(takewhile(lambda each: not is_custom(each), parents)) if any(map(is_custom, parents)) else []
+        self._events, self._loops = events, [each for each in self.agents if is_loop(each)]
+        children = zip(self.agents, [sequence, *self.agents], strict=False)
+        self._has_later = any(group.sub_agents[-1].name != child.name for group, child in children)
+
+    def _since(self, record: Record) -> list[Event]:
+        return list(dropwhile(lambda each: each.id != record.start.id, self._events))
+
+    def loop_turns(self) -> int:
+        """Return how often the outermost loop has ended."""
+        return sum(_ends(self._loops, each) for each in self._events)
+
+    def is_looping(self, record: Record) -> bool:
+        """Return whether the outermost loop is still in the turn that began a saga."""
+        return bool(self._loops) and not any(_ends(self._loops, each) for each in self._since(record))
+
+    def count_in_turn(self, record: Record, later: list[Record]) -> int:
+        """Return how many of the `later` sagas began in the same turn of the outermost loop."""
+        turn = {each.id for each in takewhile(lambda each: not _ends(self._loops, each), self._since(record))}
+        return sum(each.start.id in turn for each in later)
+
+    def may_have_skipped(self, record: Record) -> bool:
+        """Return whether this run may have ended a turn that had passed the sequence. No event marks a run's start."""
+        recent = takewhile(lambda each: each.author != USER, reversed(self._since(record)))
+        return self._has_later and any(_ends(self.agents, each) for each in recent)
+
+    def restart_in_turn(self, record: Record, callers: set[str]) -> list[Event]:
+        """Return what the user and the `callers` wrote after a saga's outcome, and before the end of its turn."""
+        later = dropwhile(lambda each: each is not record.decision, self._since(record))
+        turn = takewhile(lambda each: not _ends(self.agents, each), later)
+        return [each for each in turn if each.author in {USER, *callers}]
+
+
+def _ends(agents: list[BaseAgent], event: Event) -> bool:
+    """Return whether an event ends the outermost of these agents."""
+    return bool(agents and event.author == agents[-1].name and event.actions.end_of_agent)

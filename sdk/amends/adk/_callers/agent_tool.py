@@ -1,0 +1,199 @@
+"""Ties a sequence inside an `AgentTool` to the call that runs it.
+
+ADK gives each run of that call a new session. The sagas are therefore numbered by the call, so that the coordinator
+shows what an earlier run has done.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.base_agent import BaseAgent
+from google.adk.events import EventActions
+from google.genai import types
+
+from amends._client.handle import rollback_error
+from amends.adk._actions.stage import recorded_outputs
+from amends.adk._caller_state.snapshot import calling_tools, current_caller
+from amends.adk._callers.restarted_nodes import failed_attempts, hidden_events
+from amends.adk._callers.saga_results import STATUSES, Outcome, outcome_state
+from amends.adk._pipeline.sub_agents import new_event
+from amends.adk._records.history import WRITTEN, ToolCall, descendants, text_of, tool_calls
+from amends.adk._records.steps import Steps, digest, read_saga, slug
+from amends.adk._restarts.turn_inputs import value_digest
+from amends.adk._run import call_event
+from amends.errors import AmendsError, SagaNotFoundError
+from amends.results import Committed, Compensated
+from amends.v1.saga_pb2 import Saga
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.adk.agents.context import Context
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+
+    from amends._client.client import SagaClient
+    from amends._client.open_saga import OpenSaga
+
+_REPLAYED = "ADK ran the call of its AgentTool again"
+_PHASES: dict[type, str] = {Committed: "after_commit", Compensated: "after_rollback"}
+
+
+@dataclass(frozen=True, slots=True)
+class OuterCall:
+    """The outermost tool call or node around a sequence's `AgentTool`."""
+
+    sequence: BaseAgent
+    ctx: InvocationContext
+    caller: Context
+    call: ToolCall | None
+    is_direct: bool
+    """Whether the model has called the sequence itself. Only then do equal arguments mean the same order."""
+    is_hidden: bool = False
+    """Whether the call came before the model's input. ADK may replay it, but the model does not see that result."""
+
+    @classmethod
+    def around(cls, sequence: BaseAgent, ctx: InvocationContext) -> OuterCall | None:
+        if not (tools := calling_tools(ctx)):
+            return None
+        caller = tools[0]
+        if (event := call_event(caller) if caller.function_call_id else None) is None:
+            is_callback = isinstance(caller.node, BaseAgent | None)  # Nothing tells its runs apart.
+            return None if is_callback else cls(sequence, ctx, caller, None, is_direct=False)
+        calls = [each for each in event.get_function_calls() if each.id == caller.function_call_id]
+        is_direct = len(tools) == 1 and [each.name for each in calls] == [sequence.name]
+        return cls(sequence, ctx, caller, ToolCall(event, calls[0]), is_direct)
+
+    async def find_saga(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
+        """Return an unused saga id, or the id and the report of an earlier run's saga whose outcome must stand."""
+        for earlier in self._forgotten():
+            if not earlier._entries() and (found := await earlier._search(client, open_saga))[1]:  # noqa: SLF001 - same class
+                return found
+        return await self._search(client, open_saga)
+
+    def _forgotten(self) -> list[OuterCall]:
+        """Return the tool's earlier calls whose result the model does not see, those with equal arguments first."""
+        if (own := self.call) is None:
+            return []
+        hidden = self._hidden()[1]
+        found = (
+            replace(
+                self, call=each, is_direct=self.is_direct and _is_equal(each, own), is_hidden=each.event.id in hidden
+            )
+            for each in tool_calls(self.caller.session.events)
+            if each.call.name == own.call.name and each.event.id != own.event.id
+            if each.event.id in hidden or (_origin(each) == _origin(own) and self._is_dropped(each))
+        )
+        return [] if own.event.id in hidden else sorted(found, key=lambda each: not each.is_direct)
+
+    def _is_dropped(self, call: ToolCall) -> bool:
+        """Return whether ADK has left an interrupted call out. A tool's concurrent runs of an agent look the same."""
+        return not (call.responded or call.is_question or current_caller())
+
+    def _hidden(self) -> tuple[str, set[str]]:
+        """Return an id of the restarts above the caller, and the ids of the events that they have hidden."""
+        restarts, hidden = hidden_events(ctx := self.caller.get_invocation_context())
+        failed = [each for events in failed_attempts(ctx).values() for each in events]
+        return f"{restarts}:{len(failed)}", {each.id for each in (*hidden, *failed)}
+
+    async def _search(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
+        """Go through this call's sagas. An open one rolls back, because its models have forgotten their steps.
+
+        A rollback stands if agents may have told the user about it.
+        """
+        entries, name = self._entries(), slug(self.sequence.name)
+        while True:
+            entries["count"] = entries.get("count", 0) + 1
+            saga_id = f"{name}-{digest(self._identity(), entries['count'])}"
+            try:
+                await client.get(saga_id)
+            except SagaNotFoundError:
+                return saga_id, None
+            async with open_saga(saga_id) as saga:
+                found = await read_saga(saga)
+                if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
+                    await saga.abort(_REPLAYED)
+                saga.detach()
+            outcome = await client.handle(name, saga_id).wait()
+            if not isinstance(outcome, Compensated) or (self._after(outcome) and not _was_interrupted(outcome)):
+                return saga_id, self._repeat_outcome(Steps(saga, found), outcome)
+
+    def _repeat_outcome(self, steps: Steps, outcome: Outcome) -> Event:
+        """Report the saga of an earlier run. Only the stages' outputs have survived its session."""
+        status, reason = STATUSES[type(outcome)], ""
+        if not self.is_direct:
+            raise AmendsError(
+                f"{self.sequence.name} did not start: {_REPLAYED}, whose saga {outcome.saga_id} has ended as {status}. "
+                "This run may mean another order: let the model call the sequence itself, or make it a sub-agent"
+            )
+        if not isinstance(outcome, Committed):
+            if getattr(self.sequence, "reraise", False):
+                raise rollback_error(outcome)
+            # A participant's message may quote a sensitive field. An abort's reason is already masked.
+            reason = outcome.reason if outcome.failure.step else outcome.failure.message or outcome.reason
+        after = self._after(outcome)
+        state = recorded_outputs([*self.sequence.sub_agents, *after], steps, self.ctx) | outcome_state(outcome, reason)
+        lost = f"{_PHASES.get(type(outcome))} of saga {outcome.saga_id} may not have finished: {_REPLAYED}"
+        actions = EventActions(state_delta={**state, "saga_after_error": lost if after else None})
+        text = f"Saga {status.replace('_', ' ')} in an earlier run of this call. Nothing ran again."
+        return _as_result(self.sequence, new_event(self.ctx, actions), text)
+
+    def _after(self, outcome: Outcome) -> list[BaseAgent]:
+        return getattr(self.sequence, _PHASES.get(type(outcome), ""), [])
+
+    def _identity(self) -> str:
+        caller, session = self.caller, self.caller.session
+        where = [self.call.event.id, self.call.call.id or ""] if self.call else [caller.node_path]
+        return digest(session.app_name, session.user_id, session.id, caller.invocation_id, self.sequence.name, *where)
+
+    def _entries(self) -> dict[str, Any]:
+        """Return where this run of the caller counts the call's sagas."""
+        attempt = self._hidden()[0] if self.call else self.caller.attempt_count
+        key = f"amends:{self._identity()}:{attempt}:{self.is_hidden}"
+        return self.caller.get_invocation_context().agent_states.setdefault(key, {})
+
+
+def _is_equal(call: ToolCall, other: ToolCall) -> bool:
+    return (call.event.node_info.path, call.call.args) == (other.event.node_info.path, other.call.args)
+
+
+def _origin(call: ToolCall) -> tuple[str | None, ...]:
+    return call.event.invocation_id, call.event.node_info.path, call.event.branch, call.event.author
+
+
+def _was_interrupted(outcome: Compensated) -> bool:
+    """Return whether a saga rolled back only because its run stopped. No agent has then followed the outcome."""
+    return outcome.reason == "IDLE_TIMEOUT" or outcome.failure.message in (_REPLAYED, "CancelledError", "GeneratorExit")
+
+
+def written_in_tool(sequence: BaseAgent, ctx: InvocationContext, events: list[Event]) -> dict[str, Any]:
+    """Return the change to `WRITTEN`, which keeps a later call from taking this saga's values for its caller's."""
+    if not calling_tools(ctx):
+        return {}
+    changes = (each.actions.state_delta for each in events if each.author != sequence.name)
+    own = {key: value_digest(value) for each in changes for key, value in each.items()}
+    earlier: dict[str, Any] = ctx.session.state.get(WRITTEN) or {}
+    return {WRITTEN: {**earlier, sequence.name: {**earlier.get(sequence.name, {}), **own}}} if own else {}
+
+
+def result_for_schema(sequence: BaseAgent, ctx: InvocationContext, events: list[Event], rollback: str) -> Event | None:
+    """Return a last event for an `AgentTool`, which raises unless the last text fits the last agent's schema."""
+    if not (calling_tools(ctx) and (author := _schema_author(sequence))):
+        return None
+    if rollback:
+        return _as_result(sequence, new_event(ctx, partial=True), rollback)
+    texts = (each.content for each in reversed(events) if each.author == author and text_of(each))
+    return new_event(ctx, partial=True, content=next(texts, None))
+
+
+def _schema_author(sequence: BaseAgent) -> str:
+    last = list(descendants([sequence]))[-1]
+    return last.name if getattr(last, "output_schema", None) else ""
+
+
+def _as_result(sequence: BaseAgent, event: Event, text: str) -> Event:
+    if _schema_author(sequence):  # An `AgentTool` does not validate the message of an event without parts.
+        return event.model_copy(update={"content": types.Content(role="model"), "error_message": text})
+    return event.model_copy(update={"content": types.ModelContent(text)})

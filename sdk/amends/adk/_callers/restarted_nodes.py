@@ -1,0 +1,88 @@
+"""Finds the work that a restarted node above a sequence has forgotten, so that its new calls repeat no order.
+
+ADK starts a single-turn agent with an input event that it does not store. After a crash or on a retry, that event hides
+the agent's earlier calls from its model. The retry of a function node runs its children again, under new paths.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends.adk._caller_state.snapshot import CALLERS, nodes_above
+from amends.adk._records.history import USER, is_under_call, is_within, records, tool_calls
+
+if TYPE_CHECKING:
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+
+    from amends.adk._records.history import Record
+
+
+def hidden_events(ctx: InvocationContext) -> tuple[str, list[Event]]:
+    """Return an id of the restarts of the agents above a context, and the events that their models no longer see."""
+    events = [each for each in ctx.session.events if each.invocation_id in (ctx.invocation_id, "")]
+    inputs = [each for each in events if each.author == USER and not each.invocation_id and each.node_info.path]
+    restarts, hidden = "", list["Event"]()
+    for given in (each for each in inputs if _is_below(ctx.node_path, ctx.branch, each)):
+        is_shared = (
+            sum((each.node_info.path, each.branch) == (given.node_info.path, given.branch) for each in inputs) > 1
+        )
+        if not is_shared and (earlier := _earlier_run(events, given)):
+            restarts, hidden = restarts + given.id, hidden + earlier
+    return restarts, hidden
+
+
+def _is_below(path: str | None, branch: str | None, given: Event) -> bool:
+    return is_within(path, given.node_info.path, "/") and is_within(branch, given.branch)
+
+
+def _earlier_run(events: list[Event], given: Event) -> list[Event]:
+    """Return a node's events before its input. All of a tool's runs share a path, so a finished one is left out."""
+    end, path, start = [each.id for each in events].index(given.id), given.node_info.path, 0
+    calls = (
+        each.event for each in tool_calls(events[:end]) if not each.responded and each.event.branch == given.branch
+    )
+    if tools := {each.id for each in calls if path.startswith(f"{each.node_info.path}/")}:
+        own = (each for each in events if each.node_info.path == path and each.author != USER and each.content)
+        bounds = tools | {each.id for each in own if each.is_final_response() and not each.error_code}
+        start = max(number for number, each in enumerate(events, 1) if each.id in bounds)
+    return [each for each in events[start:end] if _is_below(each.node_info.path, each.branch, given)]
+
+
+def failed_attempts(ctx: InvocationContext) -> dict[str, list[Event]]:
+    """Return the events of the earlier attempts of each node that is being retried above a context, by its path."""
+    nodes = [*nodes_above(ctx), *(each for each in CALLERS.get() if each.session is ctx.session)]
+    for node in nodes:  # The list grows.
+        nodes += [node.parent_ctx] if node.parent_ctx and node.parent_ctx not in nodes else []
+    events, found = (
+        [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id],
+        dict[str, list["Event"]](),
+    )
+    for path in (each.node_path for each in nodes if each.attempt_count > 1):
+        errors = (number for number, each in enumerate(events) if each.error_code and each.node_info.path == path)
+        found[path] = [each for each in events[: max(errors, default=0)] if is_within(each.node_info.path, path, "/")]
+    return found
+
+
+def forgotten_sagas(ctx: InvocationContext, name: str, *, is_called: bool) -> tuple[Record | None, list[Record]]:
+    """Return the ended saga that a tool's equal call means again, or else the sagas that a new one may repeat."""
+    restarts, hidden = hidden_events(ctx)
+    if not hidden:
+        return None, []
+    events, ids = (
+        [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id],
+        {each.id for each in hidden},
+    )
+    calls = tool_calls(events)
+    own = next((each for each in reversed(calls) if f"@{each.call.id}." in f"{ctx.branch}."), None)
+    if own is None or own.event.id in ids:  # ADK replays that call, which finds its sagas itself.
+        return None, []
+    passed, left = ctx.agent_states.setdefault(f"amends:{name}:{restarts}", {}), list["Record"]()
+    for call in (each for each in calls if each.event.id in ids):
+        sagas = [each for each in records(events, name) if is_under_call(each.start, call.call.id)]
+        is_equal = is_called and (call.call.name, call.call.args) == (own.call.name, own.call.args)
+        if is_equal and len(sagas) == 1 and sagas[0].ended and sagas[0].saga_id not in passed:
+            passed[sagas[0].saga_id] = True
+            return sagas[0], []
+        left += [each for each in sagas if each.saga_id not in passed]
+    return None, left

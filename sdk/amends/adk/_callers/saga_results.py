@@ -1,0 +1,166 @@
+"""Shows the code above a sequence the status and the outputs of the saga that it has just awaited.
+
+The session has those of the newest saga. That is another one if sagas run concurrently, or if restarted code returns to
+an earlier saga. ADK skips a finished node without any hook, so the first `SagaSequence` wraps `Context.run_node`.
+The wrapper also raises if ADK has skipped a saga that a tool asks for.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextvars import ContextVar
+from functools import cache, wraps
+from itertools import dropwhile
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from google.adk.agents.base_agent import BaseAgent
+from google.adk.agents.context import Context
+from google.adk.workflow import Workflow
+
+from amends.adk._caller_state.snapshot import CALLERS, current_caller, shown_results
+from amends.adk._records.history import is_sequence, is_within
+from amends.adk._run import CURRENT
+from amends.adk._stale_input import output_keys
+from amends.errors import AmendsError
+from amends.results import Committed, Compensated, CompensationFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+
+Outcome = Committed[None] | Compensated | CompensationFailed
+STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
+RESULT_KEYS = ("saga_id", "saga_status", "saga_reason", "saga_unproven")
+
+_RUNS = WeakKeyDictionary[Context, Counter[str]]()
+_REPORTED: ContextVar[list[tuple[str, dict[str, Any]]]] = ContextVar("amends_adk_reported")
+"""The name and the results of each sequence that has ended below the innermost `run_node` call."""
+
+
+def outcome_state(outcome: Outcome, reason: str) -> dict[str, Any]:
+    return {
+        "saga_id": outcome.saga_id,
+        "saga_status": STATUSES[type(outcome)],
+        "saga_reason": reason,
+        "saga_unproven": not isinstance(outcome, CompensationFailed) and outcome.unproven,
+        "saga_abort": None,
+    }
+
+
+def results_in(node: object, events: Iterable[Event]) -> dict[str, Any]:
+    """Return the status and the outputs that a node's events have stored."""
+    agents = [node, *getattr(node, "after_commit", ()), *getattr(node, "after_rollback", ())]
+    keys = {*RESULT_KEYS, "saga_after_error", *output_keys(each for each in agents if isinstance(each, BaseAgent))}
+    return {key: value for each in events for key, value in each.actions.state_delta.items() if key in keys}
+
+
+def show_results(ctx: InvocationContext, name: str, results: dict[str, Any]) -> None:
+    """Put a saga's results into this run's copy of the state, now and when the enclosing `run_node` returns."""
+    if "saga_status" not in results:
+        return
+    _show(ctx, {"saga_after_error": None} | results)
+    if (caller := current_caller()) and caller.session is ctx.session:  # A node can start a runner of its own.
+        _REPORTED.get().append((name, results))
+
+
+def _show(ctx: InvocationContext, values: dict[str, Any]) -> None:
+    changes = {key: each for key, each in values.items() if ctx.session.state.get(key) is not each}
+    ctx.session.state.update(changes)
+    shown_results(ctx).append(changes)
+
+
+def _show_skipped(caller: Context, node: object, name: str, events: list[Event]) -> None:
+    """Show the results of a skipped node's saga, and the node's changes to the results that were shown before."""
+    ctx = caller.get_invocation_context()
+    if _has_saga(events):
+        show_results(ctx, name, results_in(node, events))
+    changes = {key: value for each in events for key, value in each.actions.state_delta.items()}
+    if changes := {key: changes[key] for each in shown_results(ctx) for key in each.keys() & changes.keys()}:
+        _show(ctx, changes)
+
+
+def _has_saga(events: list[Event]) -> bool:
+    return any({"saga_id", "saga_status", "saga_reason"} <= each.actions.state_delta.keys() for each in events)
+
+
+def _events_at(caller: Context, name: str, run_id: object) -> list[Event]:
+    events = (each for each in caller.session.events if each.invocation_id == caller.invocation_id)
+    return [each for each in events if is_within(each.node_info.path, f"{caller.node_path}/{name}@{run_id}", "/")]
+
+
+def _count_run(caller: Context, name: str) -> int:
+    runs = _RUNS.setdefault(caller, Counter())
+    runs[name] += 1
+    return runs[name]
+
+
+def _calling_tool(caller: Context) -> Context | None:
+    """Return the tool that is this caller, or has started it through function nodes."""
+    while not caller.function_call_id and caller.parent_ctx and not isinstance(caller.node, Workflow | BaseAgent):
+        caller = caller.parent_ctx
+    return caller if caller.function_call_id else None
+
+
+def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
+    """Return the events that an earlier run of a tool has left at this run's path, if they include a saga.
+
+    ADK gives all of a tool's runs one path. A sequence that the tool runs itself has a branch from `on_call_branch`.
+    """
+    if (tool := _calling_tool(caller)) is None or (is_sequence(node) and tool is caller):
+        return []
+    is_repeat, events = _count_run(tool, f"{caller.node_path}/{name}") > 1, _events_at(caller, name, 1)
+    if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):
+        return []
+    later = dropwhile(lambda each: each.id != events[-1].id, caller.session.events)
+    answered = {one.id for each in later if each.author == tool.agent_name for one in each.get_function_responses()}
+    # A call that has asked for a confirmation has a response too, and ADK replays it.
+    is_new_call = answered and not (tool.tool_confirmation and tool.function_call_id in answered)
+    return events if is_repeat or is_new_call else []
+
+
+def _check_ran(caller: Context, name: str, used: list[Event]) -> None:
+    """Raise `AmendsError` if a node has stored nothing but its end, because ADK took its run for an earlier one."""
+    added = _events_at(caller, name, 1)[len(used) :] if used else []
+    if used and not any(each.content or each.actions.state_delta or each.custom_metadata for each in added):
+        raise AmendsError(
+            f"ADK skipped the node {name}, because a tool has already run it in this invocation: "
+            "let the tool run the SagaSequence itself, or give each run a run_id"
+        )
+
+
+@cache
+def watch_nodes() -> None:
+    """Install the wrapper. It changes nothing for a node without a saga."""
+    run_node = Context.run_node
+
+    @wraps(run_node)
+    async def running(self: Context, node: Any, *arguments: Any, **options: Any) -> Any:
+        name, run_id = str(getattr(node, "name", getattr(node, "__name__", ""))), options.get("run_id")
+        used = [] if run_id else _used_by_tool(self, node, name)
+        if not (run_id or _calling_tool(self)) and self.attempt_count == 1:
+            run_id = _count_run(self, name)  # ADK's number. A tool's nodes and those of a retry have others.
+        caller, token = (
+            CALLERS.set((self, *CALLERS.get())),
+            _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]()),
+        )
+        try:
+            output = await run_node(self, node, *arguments, **options)
+        except BaseException as error:
+            if not isinstance(error, Exception):  # The node has paused or was cancelled, so a later saga may be open.
+                reported.clear()
+            raise
+        finally:
+            CALLERS.reset(caller)
+            _REPORTED.reset(token)
+            for sequence, results in reported[-1:]:  # A node around the sequence may have changed its outputs since.
+                kept = {key: each for key, each in results.items() if sequence == name or key.startswith("saga_")}
+                show_results(self.get_invocation_context(), sequence, kept)
+        _check_ran(self, name, used)
+        if run_id and "saga_status" in self.session.state and not (reported or CURRENT.get()):
+            _show_skipped(self, node, name, _events_at(self, name, run_id))
+        return output
+
+    setattr(Context, run_node.__name__, running)

@@ -1,0 +1,490 @@
+"""Where a sequence runs in an app, which decides the saga that it continues and whether ADK can resume it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+from functools import cached_property
+from itertools import dropwhile, takewhile
+from typing import TYPE_CHECKING, Any, cast
+
+from google.adk.agents.base_agent import BaseAgent
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.workflow import Workflow
+
+from amends._client.effect import CLEANUP_TIMEOUT_S
+from amends.adk._caller_state.snapshot import Given, node_of, nodes_above
+from amends.adk._callers.agent_groups import Groups
+from amends.adk._callers.next_item import NextItem
+from amends.adk._callers.restarted_nodes import failed_attempts
+from amends.adk._records.history import (
+    GIVEN,
+    READ,
+    STATE_KEYS,
+    USER,
+    History,
+    Record,
+    active_events,
+    ancestors,
+    descendants,
+    is_parallel,
+    is_within,
+    records,
+    text_of,
+    tool_calls,
+)
+from amends.adk._records.steps import digest, slug
+from amends.adk._repairs.resume import stored_events
+from amends.adk._restarts.reruns import ADVICE
+from amends.adk._restarts.skipped_steps import is_custom
+from amends.adk._restarts.turn_inputs import TEXT, value_digest
+from amends.adk._run import call_event
+from amends.adk._stale_input import instruction_keys, output_keys
+from amends.errors import AmendsError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from google.adk.agents.context import Context
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+
+    from amends._client.open_saga import OpenSaga
+
+
+def tool_above(node: Context | None) -> Context | None:
+    """Return the context of the tool that has started a node with `run_node`."""
+    parent = node.parent_ctx if node else None
+    return parent if parent and parent.function_call_id else None
+
+
+def on_call_branch(ctx: InvocationContext, name: str) -> InvocationContext:
+    """Give a sequence that a tool has started a branch of its own, which is the same when ADK replays the call.
+
+    ADK replays an interrupted call only if no later event is on its branch, or an answer is on a branch with its id.
+    The branch also identifies the saga, because the paths of a tool's nodes repeat.
+    """
+    if (tool := tool_above(node_of(ctx))) is None:
+        return ctx
+    begun = [each for each in records(ctx.session.events, name) if each.start.invocation_id == ctx.invocation_id]
+    if any(not each.ended and GIVEN not in (each.start.custom_metadata or {}) for each in begun):
+        return ctx  # An earlier release began it on the tool's branch.
+    event, call = call_event(tool), tool.function_call_id  # Providers can reuse the id of a call.
+    entries = ctx.agent_states.setdefault(key := f"amends:{name}:{event.id if event else ''}:{call}", {})
+    entries["count"] = entries.get("count", 0) + 1
+    segment = f"{name}_{digest(key, entries['count'])[:8]}@{call}"
+    return ctx.model_copy(update={"branch": ".".join(filter(None, [tool.branch, segment]))})
+
+
+def _given(record: Record) -> dict[str, Any]:
+    return cast("dict[str, Any]", (record.start.custom_metadata or {}).get(GIVEN, {}))
+
+
+def _digests_in(events: list[Event]) -> dict[str, str]:
+    """Return the digests of the state changes and of the last text."""
+    changes = {key: value for each in events for key, value in each.actions.state_delta.items()}
+    changes |= [(TEXT, text) for text in map(text_of, events) if text]
+    return {key: value_digest(value) for key, value in changes.items()}
+
+
+class Place:
+    """A sequence in one invocation.
+
+    ADK has two ways to run agents. If the app's root is a `Workflow` or an `LlmAgent`, it runs nodes, and a sequence is
+    a node or runs inside one. Any other root calls its sub-agents directly.
+
+    Attributes:
+        is_node: Whether the sequence is itself a node.
+        is_called: Whether it runs on a branch from `on_call_branch`.
+        records: The sagas that the sequence has begun at this place.
+        known: The ids of events that this run has read or written.
+        doubt: Why this run may have taken one of a custom agent's sagas for another.
+        refusal: Why the saga from `enter` cannot be taken for the one that a custom agent means.
+    """
+
+    def __init__(self, sequence: BaseAgent, ctx: InvocationContext, given: Given | None = None) -> None:
+        self._sequence, self._ctx, self._given, self.doubt, self.refusal = sequence, ctx, given, "", ""
+        nodes = [each.partition("@")[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
+        self._node = next((each for each in (sequence, *ancestors(sequence)) if [each.name] == nodes[-1:]), None)
+        self.is_node, self._position = self._node is sequence, set[str]()
+        tool = tool_above(node_of(ctx))
+        self.is_called = tool is not None and (ctx.branch or "").endswith(f"@{tool.function_call_id}")
+        self._is_in_tool = any(each.function_call_id for each in nodes_above(ctx))
+        # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
+        self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
+        self._active = active_events(ctx.session.events)
+        inline = self._inline_path()
+        self._path, self._is_replayed = inline or self._path, bool(inline)
+        self.records = [each for each in records(self._active, sequence.name) if self._is_here(each.start)]
+        self.known = {each.id for each in ctx.session.events}
+
+    def _inline_path(self) -> str:
+        """Return the path of a node that has run the sequence inside itself, or "".
+
+        A single-turn agent does that with its transfer's target. A resume runs that target again, as a node below it.
+        """
+        names, path = {each.name for each in (self._sequence, *ancestors(self._sequence))}, self._path
+        begun = {each.start.node_info.path for each in records(self._invocation(), self._sequence.name)}
+        while path not in begun and path.rpartition("/")[2].partition("@")[0] in names:
+            path = path.rpartition("/")[0]
+        parent = self._sequence.root_agent.find_agent(path.rpartition("/")[2].partition("@")[0])
+        return path if path != self._path and path in begun and isinstance(parent, LlmAgent) else ""
+
+    @cached_property
+    def given(self) -> Given:
+        return self._given or Given(self._ctx)
+
+    @property
+    def has_parent(self) -> bool:
+        """Whether another agent reads the sequence's events, and starts its next sub-agent unless they pause it."""
+        return not self.is_node and self._sequence.parent_agent is not None
+
+    @property
+    def has_caller(self) -> bool:
+        """Whether the user's own code has started the sequence, and so can catch its exception."""
+        return self.is_called or bool(self._calling_path()) or bool(self._callers())
+
+    def _calling_path(self) -> str:
+        """Return the path of the node whose code has started the sequence with `run_node`, or ""."""
+        parent = next(iter(nodes_above(self._ctx)), None)
+        return parent.node_path if parent and not isinstance(parent.node, Workflow | BaseAgent | None) else ""
+
+    def check_retry(self) -> None:
+        """Raise `AmendsError` if the retry of a node above asks for a saga that a failed attempt has committed."""
+        for path, events in () if self.records else failed_attempts(self._ctx).items():
+            for record in records(events, self._sequence.name):
+                read = (record.decision.custom_metadata or {}).get(READ, ()) if record.decision else ()
+                used = instruction_keys(self._sequence.sub_agents).union(read) - self._own_keys()
+                is_equal = not any(self.given.has_changed(record.start, key) for key in used)
+                if is_equal and record.is_committed:
+                    raise AmendsError(
+                        f"the retry of node {path} would repeat saga {record.saga_id}, which has committed: "
+                        "move the code that fails to a node of its own"
+                    )
+
+    def reloaded(self, ctx: InvocationContext) -> Place:
+        """Return the same entry into the sequence, after the session was read again."""
+        place = Place(self._sequence, ctx, self.given)
+        place.doubt, place.refusal = self.doubt, self.refusal
+        return place
+
+    @property
+    def is_lost_in_a_crash(self) -> bool:
+        """Whether it runs inside a workflow's agent node. After a crash, ADK takes such a node for finished."""
+        root = (self._ctx.node_path or "").partition("@")[0]
+        is_in_workflow = root not in ("", self._sequence.root_agent.name)
+        return self._ctx.is_resumable and is_in_workflow and not self.is_node
+
+    def cannot_pause(self, live: bool) -> str:
+        if live:
+            return "ADK cannot resume a live session"
+        if not self._ctx.is_resumable:
+            return "the app is not resumable"
+        node = self._node if self._path else self._sequence if self._ctx.node_path else None
+        if node is not None and not node.rerun_on_resume:
+            return f"the node {node.name} lacks rerun_on_resume=True"
+        return ""
+
+    def enter(self) -> Record | None:
+        """Return the saga that this run continues or has already ended, or None if it needs a new one."""
+        found, ctx = self.records, self._ctx
+        if not (ctx.is_resumable or ctx.node_path):  # A retry of the invocation passes the sagas that it committed.
+            committed, count = [each for each in found if each.ended and each.is_committed], self._count_entry("")
+            if count < len(committed):
+                return committed[count]
+        if self.is_node or not (ctx.is_resumable or ctx.node_path):
+            return found[-1] if found and not self._runs_again(found[-1]) else None
+        # A resumed parent calls the sequence again, from its last recorded state or, in a node, from its start.
+        found, since = self._since_state_of(list(ancestors(self._sequence)))
+        if self._callers() and not self._is_entered_by_runner():
+            return self._enter_from_code(found)
+        count = self._count_entry(since)
+        if found and not found[-1].ended:
+            return found[-1]
+        return found[count] if count < len(found) else None
+
+    def _is_entered_by_runner(self) -> bool:
+        """Return whether ADK has brought an answer straight here. It skips a root that has recorded no state."""
+        ctx, last = self._ctx, self._active[-1]
+        is_skipped = self.has_parent and not ctx.node_path and self._sequence.root_agent.name not in ctx.end_of_agents
+        return is_skipped and last.author == USER and bool(last.get_function_responses())
+
+    def _since_state_of(self, parents: list[BaseAgent]) -> tuple[list[Record], str]:
+        """Return the sagas that began after the last `agent_state` of these agents, and the id of its event."""
+        ctx, names, found, since = self._ctx, {each.name for each in parents}, self.records, ""
+        for number, event in enumerate([] if ctx.node_path else self._active):
+            is_parent = event.invocation_id == ctx.invocation_id and event.author in names
+            if is_parent and event.actions.agent_state is not None:
+                later = {each.id for each in self._active[number:]}
+                found, since = [each for each in found if each.start.id in later], event.id
+        return found, since
+
+    def _enter_from_code(self, recent: list[Record]) -> Record | None:
+        """Choose the saga for a custom agent, which may have started again from the top or midway.
+
+        `recent` are the sagas since any parent's last state. The custom agent starts the parents below it once for each
+        of its items, so their states do not show which item this is.
+        """
+        groups = Groups(self._sequence, self._invocation())
+        found, since = self._since_state_of(list(ancestors(self._sequence))[len(groups.agents) :])
+        entries, turns = self._entries(since), groups.loop_turns()
+        first: int = entries.get("count", 0)
+        if first and found[first:] and entries.get("turns") != turns:  # A resumed loop had fewer iterations left.
+            first += groups.count_in_turn(found[first - 1], found[first:])
+        chosen = len(found) if found and found[-1].ended else max(len(found) - 1, 0)
+        taken = self._count_dequeued(found[first:])
+        if left := found[first + taken :]:
+            number, is_guess = self._choose(left, None if first else [each for each in recent if each in left], groups)
+            chosen = first + taken + number
+            if number < len(left) and _given(left[number]):
+                item = NextItem(self._sequence, self.given, self._invocation(), self._callers(), found, left[number])
+                if item.is_due():
+                    chosen, is_guess = len(found), True
+                else:
+                    self.refusal, self.given.replaced = self.refusal or item.refusal(), item.replaced()
+                    self.refusal = self.refusal or ("" if first else item.skipped_position())
+                    is_guess |= item.is_unclear()
+            entries["is_guess"] = entries.get("is_guess", is_guess)
+            entries["position"] = self._position
+        elif self._has_stood_still(entries.get("position", set()), found):
+            self.refusal = f"the agent above {self._sequence.name} may have started again from the top: {ADVICE}"
+            return found[-1]
+        entries.update(count=chosen + 1, turns=turns)
+        if entries.get("is_guess"):
+            self.doubt = (
+                f"the agent above {self._sequence.name} started again, and its input does not show which saga it means"
+            )
+        return found[chosen] if chosen < len(found) else None
+
+    def _has_stood_still(self, keys: set[str], found: list[Record]) -> bool:
+        """Return whether the keys that were taken for a loop's position still have the values of an earlier saga."""
+        began: list[dict[str, str]] = [_given(each).get("digests", {}) for each in found]
+        return bool(keys) and any(all(each.get(key) == self.given.digests.get(key) for key in keys) for each in began)
+
+    def _invocation(self) -> list[Event]:
+        return [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
+
+    def _count_dequeued(self, left: list[Record]) -> int:
+        """Return how many sagas are behind a parent that takes its items from a list in the state."""
+        keys = self._given_again(left[-1]) - {TEXT} if left else set[str]()
+        for number, record in reversed(list(enumerate(left, 1))):
+            if self.given.is_from_queue(record.start, keys, is_open=not record.ended):
+                if not record.ended:
+                    self.refusal = f"the agent above {self._sequence.name} started again with its next item: {ADVICE}"
+                return number if record.ended else number - 1
+        return 0
+
+    def _choose(self, left: list[Record], recent: list[Record] | None, groups: Groups) -> tuple[int, bool]:
+        """Return which of the sagas that this run has not passed fits the input, and whether that is a guess.
+
+        `recent` is None after this run's first entry. A number past the end of `left` stands for a new saga. A new saga
+        needs evidence of a new item, because an input also changes if it has a time or a generated id.
+        """
+        now, fresh, last = {**self.given.digests, **self._text()}, self._given_again(left[-1]), left[-1]
+        began: list[dict[str, str]] = [_given(each).get("digests", {}) for each in left]
+        # An earlier release recorded no input, so its sagas fit any.
+        scores = [sum(not each or each.get(key) == now[key] for key in fresh) for each in began]
+        best, is_declared = scores.index(max(scores)), getattr(self._sequence, "resume", None) == "rerun"
+        changed = {key for key in fresh if began[best].get(key, now[key]) != now[key]}
+        new = {key for key in changed if all(each.get(key) != now[key] for each in began)}
+        is_latest = scores[best] == scores[-1] and (scores[-1] > scores[0] or groups.is_looping(left[0]))
+        if recent is not None and is_latest and groups.is_looping(last):  # The loop continues from its own state.
+            return left.index(recent[0]) if recent else len(left), False
+        may_have_skipped = recent is not None and groups.may_have_skipped(last)
+        if may_have_skipped and (restart := groups.restart_in_turn(last, self._callers())):
+            again = _digests_in(restart)  # A key whose value changes on each run shows no new item.
+            if stable := {key for key in new if key not in again or any(again[key] == each.get(key) for each in began)}:
+                return len(left), stable.isdisjoint(again)
+        differs = left[best].ended and bool(changed)
+        is_ahead = recent is not None and left[best].ended and not is_declared and self._has_advanced(began[best])
+        kept = now.keys() - fresh - self._own_keys()
+        moved = {key for key in kept if began[best].get(key) != now[key] == began[-1].get(key)}
+        if moved and scores[-1] == scores[best] and not last.ended and not is_declared:
+            self._position = moved
+            return len(left) - 1, True  # The state may hold the position of a loop that continues midway.
+        if scores[best] > min(scores):
+            return best, is_ahead or (best > 0 and differs)
+        may_have_moved = bool(left[0].ended and began[0] and fresh and not scores[0])
+        is_unclear = len(left) > 1 or may_have_moved or bool(changed - set(_given(left[0]).get("unstored", ())))
+        return 0, differs or is_ahead or may_have_skipped or (is_unclear and not is_declared)
+
+    def _has_advanced(self, began: dict[str, str]) -> bool:
+        """Return whether the callers have changed a number or a list, which may be a position, since a saga began."""
+        callers, state = self._callers(), self._ctx.session.state
+        keys = {key for each in self._invocation() if each.author in callers for key in each.actions.state_delta}
+        positions = (key for key in keys if type(state.get(key)) in (int, list))
+        return bool(began) and any(began.get(key) != self.given.digests.get(key) for key in positions)
+
+    def _given_again(self, last: Record) -> set[str]:
+        """Return the keys that the callers may have set since the last saga began. Older values always fit that one."""
+        callers, is_later, left_over = self._callers(), False, dict[str, bool]()
+        for event in self._active:
+            is_later |= event.id == last.start.id
+            is_given = is_later and event.author in callers
+            for key, value in event.actions.state_delta.items():
+                left_over[key] = not is_given and value_digest(value) == self.given.digests.get(key)
+            if event.author in callers and text_of(event):
+                left_over[TEXT] = not is_given
+        return {key for key in (*self.given.digests, *self._text()) if not left_over.get(key)} - self._own_keys()
+
+    def _own_keys(self) -> set[str]:
+        keys = {key for key in self._ctx.session.state if key.startswith("saga_")}
+        return keys | output_keys(self._sequence.sub_agents)
+
+    def _callers(self) -> set[str]:
+        """Return the custom agents above the sequence. One that holds it in a field is known only by its events."""
+        if custom := {each.name for each in ancestors(self._sequence) if is_custom(each)}:
+            return custom
+        if self.is_node or self._sequence.parent_agent is not None:
+            return set()
+        before = takewhile(lambda each: each.author != self._sequence.name, self._invocation())
+        return ({each.author for each in before} - {USER}) or ({""} if len(self.records) > 1 else set())
+
+    def _text(self) -> dict[str, str]:
+        """Return the digest of the callers' last text."""
+        callers, invocation = self._callers(), self._ctx.invocation_id
+        events = (each for each in reversed(self._active) if each.invocation_id == invocation)
+        text = next((text_of(each) for each in events if each.author in callers and text_of(each)), "")
+        return {TEXT: value_digest(text)} if text else {}
+
+    def given_metadata(self) -> dict[str, Any]:
+        """Return the `GIVEN` metadata of a saga that begins now."""
+        record = self.given.record(has_caller=bool(self._callers()))
+        return {**record, "digests": record["digests"] | self._text()}
+
+    def _entries(self, since: str) -> dict[str, Any]:
+        """Return what this call of the runner knows about its earlier entries into the sequence."""
+        key = f"amends:{self._sequence.name}:{self._path}:{self._ctx.branch}:{since}"
+        return self._ctx.agent_states.setdefault(key, {})
+
+    def _count_entry(self, since: str) -> int:
+        """Return how often this call of the runner has entered the sequence before."""
+        entries = self._entries(since)
+        count: int = entries.get("count", 0)
+        entries["count"] = count + 1
+        return count
+
+    def new_saga_id(self) -> str:
+        ctx, name = self._ctx, self._sequence.name
+        earlier = sum(self._is_here(each.start) for each in records(ctx.session.events, name))
+        where = [self._path, ctx.branch or ""] if self._path or ctx.branch else []
+        identity = digest(ctx.app_name, ctx.user_id, ctx.session.id, ctx.invocation_id, name, earlier, *where)
+        return f"{slug(name)}-{identity}"
+
+    def history(self, start: Event) -> History:
+        inside = {each.name for each in descendants([self._sequence])}
+        outside = {each.name for each in descendants([self._sequence.root_agent])} - inside
+        outsiders = {name for name in outside if not self._finds(name)}
+        return History(self._ctx.session, start, self._path, outsiders)
+
+    def rewound(self) -> list[str]:
+        """Return the open sagas of this sequence that a rewind has removed since it last ran."""
+        events, name = self._ctx.session.events, self._sequence.name
+        last = next(
+            (each for each in reversed(events) if each.author == name or each.actions.rewind_before_invocation_id), None
+        )
+        if last is None or last.author == name:
+            return []
+        active = {each.id for each in self._active}
+        return [each.saga_id for each in records(events, name) if not each.decision and each.start.id not in active]
+
+    def claim(self, record: Record | None) -> list[str]:
+        """Note that this run has reached a saga. For a new one, return the answered sagas that the run has passed.
+
+        No sequence finds such a saga if a deploy has renamed or moved the one that began it.
+        """
+        reached, events = self._ctx.agent_states.setdefault("amends:reached", {}), self._invocation()
+        reached.update(dict.fromkeys(each.saga_id for each in self.records))
+        last = next((each for each in reversed(events) if each.author == USER and each.content), None)
+        answers = {each.id for each in last.get_function_responses()} if last else set[str]()
+        if record or not answers or self.is_called or self._calling_path():
+            return []
+        return [
+            each.saga_id
+            for author in {event.author for event in events if "saga_id" in event.actions.state_delta}
+            for each in records(events, author)
+            if not (each.ended or each.saga_id in reached or is_parallel(each.start.branch, self._ctx.branch))
+            and any(one.call.id in answers for one in History(self._ctx.session, each.start, "").calls())
+        ]
+
+    def abandoned(self) -> list[Record]:
+        """Return the sagas that earlier invocations left unfinished here, if ADK cannot resume those invocations."""
+        found = [] if self._ctx.is_resumable else records(self._active, self._sequence.name)
+        earlier = (each for each in found if each.start.invocation_id != self._ctx.invocation_id and not each.ended)
+        # Earlier releases had no agents after the outcome.
+        return [
+            each for each in earlier if STATE_KEYS in (each.start.custom_metadata or {}) and self._is_at(each.start)
+        ]
+
+    async def is_superseded(self) -> bool:
+        """Return whether another run of this invocation has written to the session, for example a second approval."""
+        known, invocation = self.known | {each.id for each in self._ctx.session.events}, self._ctx.invocation_id
+        return any(each.invocation_id == invocation and each.id not in known for each in await stored_events(self._ctx))
+
+    @asynccontextmanager
+    async def handing_over(self, saga: OpenSaga) -> AsyncGenerator[None]:
+        """Leave the saga to a later run, if ADK stops this one only because that run continues it.
+
+        Another run may have superseded this one. ADK also cancels a tool call when a parallel call pauses, and replays
+        both after the answer.
+        """
+        try:
+            yield
+        except (GeneratorExit, asyncio.CancelledError):
+            if self._is_in_tool and not self.cannot_pause(False) and self._is_paused():
+                saga.detach()
+            with suppress(Exception):  # If the session cannot be read, the saga rolls back.
+                async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+                    if await self.is_superseded():
+                        saga.detach()
+            raise
+
+    def _is_paused(self) -> bool:
+        return not self._ctx.is_aborted and any(
+            each.is_open
+            for each in tool_calls(self._ctx.session.events)
+            if each.event.invocation_id == self._ctx.invocation_id
+        )
+
+    def is_cut(self, record: Record) -> bool:
+        """Return whether a rewind has removed some of a run's events, and left its start."""
+        events = self._ctx.session.events
+        active = {each.id for each in active_events(events)}
+        start = next(number for number, each in enumerate(events) if each.id == record.start.id)
+        return any(each.invocation_id == self._ctx.invocation_id and each.id not in active for each in events[start:])
+
+    def _runs_again(self, last: Record) -> bool:
+        """Return whether a workflow retries the node or a loop repeats the agent, and no late answer woke it."""
+        if not last.ended or last.decision is None or self.is_called or self._is_replayed:
+            return False
+        if self.is_node:
+            decision = last.decision.id
+            later = [*dropwhile(lambda each: each.id != decision, self._active)]
+            is_woken = any(each.author == USER and each.get_function_responses() for each in later)
+            return bool(self._path) and not (last.is_committed or is_woken or self._is_caught(later))
+        parts = (self._ctx.user_content.parts or []) if self._ctx.user_content else []
+        return not any(each.function_response for each in parts)
+
+    def _is_caught(self, later: list[Event]) -> bool:
+        """Return whether the calling node went on after a rollback. ADK runs a failed node again on each resume."""
+        node, caller = node_of(self._ctx), self._calling_path()
+        if not (node and caller) or any(each.attempt_count > 1 for each in (node, *nodes_above(self._ctx))):
+            return False
+        paths = (each.node_info.path for each in later if each.invocation_id == self._ctx.invocation_id)
+        return any(
+            each != caller and is_within(each, caller, "/") and not is_within(each, self._path, "/") for each in paths
+        )
+
+    def _finds(self, name: str) -> bool:
+        return self._sequence.find_agent(name) is not None
+
+    def _is_here(self, start: Event) -> bool:
+        return start.invocation_id == self._ctx.invocation_id and self._is_at(start)
+
+    def _is_at(self, start: Event) -> bool:
+        ctx = self._ctx
+        is_same_node = not self._path or start.node_info.path == self._path
+        # Behind a transfer, ADK resumes a node on the branch of its last event.
+        may_move = ctx.node_path and not self.is_called
+        is_same_branch = is_within(ctx.branch, start.branch) if may_move else ctx.branch == start.branch
+        return is_same_node and is_same_branch

@@ -1,0 +1,190 @@
+"""Describes a step's request to a model, and validates what the model wrote."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any, NewType, cast
+
+from google.protobuf import json_format
+from google.protobuf.message import Message
+from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
+
+from amends._definition.descriptors import descriptor_of
+from amends._definition.payloads import codec_of, from_message, message_class, to_message
+from amends._definition.payloads.pydantic_classes import reads_others, without_input
+from amends._inference.validator_errors import HIDDEN, without_values
+from amends._shared.payloads.rules import holds_marked
+from amends.adk._payloads.json_values import (
+    as_shown,
+    canonical,
+    chosen_json,
+    fields_of,
+    for_fields,
+    holds_secrets,
+    prepared,
+    to_json,
+)
+from amends.adk._payloads.protobuf import Json, message_schema
+from amends.errors import AmendsError, WrongMessageError
+
+if TYPE_CHECKING:
+    from pydantic_core import core_schema
+
+_FENCE = re.compile(r"\s*```\w*\s(.*)```\s*", re.DOTALL)
+_PARSE_ERROR = re.compile(r"Failed to parse (\w+) field|(\w+).*?: Failed to parse", re.DOTALL)
+"""Finds the request's field in protobuf's error. `prepared` puts the path of a nested message first."""
+
+
+class InvalidInputError(AmendsError):
+    """The input of a tool or a stage is not a valid request, so its step did not run."""
+
+
+class Arguments:
+    """The JSON form of a request: Pydantic's for dataclasses and models, and protobuf's for messages."""
+
+    def __init__(self, request: type[object]) -> None:
+        self._request, self.message = request, message_class(request)
+        self._fields = fields_of(request)
+        self._adapter: TypeAdapter[Any] | None = None
+        if self._fields is None:
+            schema = message_schema(descriptor_of(self.message))
+        else:  # Pydantic takes a configuration only for a type that has none of its own.
+            alias: Any = cast("Any", NewType)("Request", request)
+            self._adapter = TypeAdapter(alias, config=ConfigDict(arbitrary_types_allowed=True))
+            schema = self._adapter.json_schema(schema_generator=_Schema)
+        self._wrapped = schema.get("type") != "object"  # for example StringValue
+        self.schema: Json = {"type": "object", "properties": {"value": schema}} if self._wrapped else schema
+
+    def parse(self, arguments: Any) -> Message:
+        """Validate the arguments and return the request, or raise `InvalidInputError`."""
+        try:
+            if arguments.__class__ in (self._request, self.message):
+                return to_message(self._request, arguments)
+            is_wrapped = self._wrapped and arguments.__class__ is dict and arguments.keys() <= {"value"}
+            content = arguments.get("value") if is_wrapped else arguments
+            if self._adapter is None:
+                return json_format.ParseDict(
+                    for_fields(content, self.message.DESCRIPTOR.fields_by_name), self.message()
+                )
+            return to_message(self._request, _validate(self._adapter, prepared(content, self._request, "")))
+        except ValidationError as error:
+            raise InvalidInputError(problems_in(error, self._sensitive_fields())) from None
+        except WrongMessageError as error:
+            raise InvalidInputError(str(error)) from None
+        except (ValueError, TypeError, json_format.Error) as error:
+            raise InvalidInputError(self._describe(error)) from None
+
+    def _sensitive_fields(self) -> set[str]:
+        """Return every name that JSON may use for a field that holds a marked value, or whose validator reads one."""
+        fields, codec = descriptor_of(self.message).fields, codec_of(self._request)
+        names = {each.name for each in fields if holds_marked(each)}
+        declared = codec.kind.fields if codec and names else ()
+        names |= {each.name for each in declared if any(map(reads_others, each.functions))}
+        aliases = (alias for each in declared if each.name in names for alias in each.aliases)
+        return {*names, *aliases, *(each.json_name for each in fields if each.name in names)}
+
+    def _describe(self, error: Exception) -> str:
+        """The text may become the saga's abort reason. Protobuf's parser and validators quote the values."""
+        sensitive = self._sensitive_fields()
+        if sensitive and isinstance(error, TypeError):
+            return without_values(error)
+        found = _PARSE_ERROR.match(str(error))
+        name = found and (found[1] or found[2])
+        return f"{name}: invalid value ({HIDDEN})" if name in sensitive else str(error)
+
+    def key(self, message: Message, written: object) -> str:
+        """Return equal text for two requests that differ only in generated defaults that `written` omits."""
+        return canonical(chosen_json(from_message(self._request, message), written))
+
+    def shown(self, message: Message) -> Json:
+        """Return a request as the user sees it in a confirmation."""
+        content = to_json(from_message(self._request, message))
+        return cast("Json", content) if isinstance(content, dict) else {"value": content}
+
+    def approved(self, message: Message, shown: Json) -> Message | None:
+        """Return the request that the user saw, given the one that was built after the answer, or None if it is lost.
+
+        The session does not keep sensitive fields. They come from `message`, so a request that has them may differ from
+        `shown` only in generated defaults.
+        """
+        if canonical(self.shown(message)) == canonical(shown):
+            return message
+        value = from_message(self._request, message)
+        try:
+            if self._fields is not None:
+                message = to_message(self._request, as_shown(value, shown, only_generated=holds_secrets(value)))
+            elif not holds_secrets(value):
+                message = self.parse(shown)
+        except (ValueError, TypeError, PydanticUserError, AmendsError):
+            return None
+        return message if canonical(self.shown(message)) == canonical(shown) else None
+
+    def from_text(self, text: str, *, allow_prose: bool) -> object:
+        """Read a model's text as JSON. With `allow_prose`, other text fills the request's one required field."""
+        content = without_fence(text)
+        if content.lstrip().startswith("{"):
+            try:
+                return json.loads(content)
+            except ValueError as error:
+                raise InvalidInputError(f"the text is not valid JSON: {error}") from None
+        required: list[str] = self.schema.get("required") or list(self.schema.get("properties", ()))
+        if text.strip() and len(required) == 1 and (allow_prose or self._wrapped):
+            return {required[0]: text}
+        raise InvalidInputError("the text is not a JSON object")
+
+
+def without_fence(text: str) -> str:
+    """Remove the Markdown code fence that a model may put around JSON."""
+    return fenced[1] if (fenced := _FENCE.fullmatch(text)) else text
+
+
+def problems_in(error: ValidationError, sensitive: Collection[str] = (), *, is_secret: bool = False) -> str:
+    """Describe an error without the input that its own text quotes. With `is_secret`, every field is sensitive."""
+    problems: list[str] = []
+    for each in error.errors():
+        place = each["loc"]
+        if is_secret or (sensitive and (not place or place[0] in sensitive)):  # The rest may be a dict's key.
+            problems.append(f"{place[0] if place else ''}: {without_input(each)}")
+        else:
+            problems.append(f"{'.'.join(map(str, place))}: {each['msg']}")
+    return "; ".join(each.removeprefix(": ") for each in problems)
+
+
+def _validate(adapter: TypeAdapter[Any], content: object) -> Any:
+    """Validate JSON as JSON, where even a strict field accepts a date or a Decimal as text."""
+    try:
+        text = json.dumps(content)
+    except TypeError:
+        return adapter.validate_python(content, strict=False, extra="forbid", by_name=True)
+    return adapter.validate_json(text, extra="forbid", by_name=True)
+
+
+class _Schema(GenerateJsonSchema):
+    """Follows `to_json`, and leaves out the defaults of sensitive fields."""
+
+    def bytes_schema(self, schema: core_schema.BytesSchema) -> JsonSchemaValue:
+        return {"type": "string", "description": "Base64"}
+
+    def is_instance_schema(self, schema: core_schema.IsInstanceSchema) -> JsonSchemaValue:
+        if issubclass(schema["cls"], Message):
+            return message_schema(descriptor_of(schema["cls"]))
+        return super().is_instance_schema(schema)
+
+    def encode_default(self, dft: Any) -> Any:
+        return to_json(dft)
+
+    def dataclass_schema(self, schema: core_schema.DataclassSchema) -> JsonSchemaValue:
+        return _without_secrets(super().dataclass_schema(schema), schema["cls"])
+
+    def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
+        return _without_secrets(super().model_schema(schema), schema["cls"])
+
+
+def _without_secrets(schema: JsonSchemaValue, cls: type) -> JsonSchemaValue:
+    for each in fields_of(cls) or ():
+        for key in (each.key, each.name) if each.is_hidden else ():
+            schema.get("properties", {}).get(key, {}).pop("default", None)
+    return schema

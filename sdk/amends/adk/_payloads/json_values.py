@@ -1,0 +1,380 @@
+"""Converts payloads to JSON for a model, and prepares a model's JSON for validation.
+
+The two directions are inverses. Bytes are Base64. An integer beyond 2^53 is text, because model APIs carry numbers as
+doubles. Computed fields are not used, because they may reveal secrets. A class's own serializer is used only where its
+output does not read back as the value, because it may be a mask.
+"""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import math
+from collections.abc import Callable, Container, Iterator, Mapping, MutableSequence, Set
+from contextlib import suppress
+from copy import copy
+from enum import Enum
+from functools import cache
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union, cast, get_args, get_origin, get_type_hints
+
+from google.protobuf import json_format
+from google.protobuf.message import Message
+from pydantic import (
+    EncodedBytes,
+    JsonValue,
+    PlainSerializer,
+    PydanticUserError,
+    SecretBytes,
+    SecretStr,
+    TypeAdapter,
+    WrapSerializer,
+)
+from pydantic.fields import FieldInfo
+from pydantic_core import to_jsonable_python
+
+from amends._definition.payloads import codec_of
+from amends._shared.payloads.json import INT
+from amends.adk._payloads.protobuf import message_json
+
+if TYPE_CHECKING:
+    from amends._definition.payloads.codec import Codec
+
+_EXACT_LIMIT = 2**53
+_SECRETS = (SecretStr, SecretBytes)
+_COLLECTIONS = (list, tuple, set, frozenset)
+_UNKNOWN = object()
+
+
+class Excluded(str):
+    """The key of a plan's `exclude=True` field in a dict. A request that has no such field ignores it."""
+
+    __slots__ = ()
+
+
+def for_fields(content: Any, names: Container[str]) -> Any:
+    if content.__class__ is not dict:
+        return content
+    return {key: each for key, each in content.items() if key in names or not isinstance(key, Excluded)}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PayloadField:
+    """A field of a dataclass or a Pydantic model."""
+
+    name: str
+    key: str
+    """The name under which validation reads it."""
+    hint: Any
+    is_hidden: bool
+    is_required: bool
+    is_generated: bool
+    """Whether its default, or a validator's replacement for its default, can differ between two calls."""
+    default: Any = dataclasses.field(compare=False)
+    exclude_if: tuple[Callable[[Any], bool], ...]
+    has_serializer: bool
+
+    def given_in(self, content: Mapping[str, Any]) -> str | None:
+        return next((each for each in (self.key, self.name) if each in content), None)
+
+
+def fields_of(cls: object) -> tuple[PayloadField, ...] | None:
+    """Return the fields of a dataclass or a Pydantic model, or None for anything else."""
+    return _fields(codec) if (codec := codec_of(cls)) else None
+
+
+@cache
+def _fields(codec: Codec) -> tuple[PayloadField, ...]:
+    cls, found = codec.kind.cls, list[PayloadField]()
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    serialized = (
+        {name for each in decorators.field_serializers.values() for name in each.info.fields}
+        if decorators
+        else set[str]()
+    )
+    serialized |= {"*"} if decorators and decorators.model_serializers else set()
+    for each in codec.kind.fields:
+        marks = marks_of(cls, each.name, each.hint)
+        infos = [mark for mark in marks if isinstance(mark, FieldInfo)]
+        is_marked = each.redacted or any(info.exclude or not info.repr for info in infos)
+        found.append(
+            PayloadField(
+                each.name,
+                each.alias or each.name,
+                each.hint,
+                is_hidden=is_marked or any(map(_is_secret, _leaves(each.hint))),
+                is_required=not each.has_default,
+                is_generated=each.varies or each.factory not in (None, dict, *_COLLECTIONS),
+                default=each.default,
+                exclude_if=tuple(filter(None, (getattr(info, "exclude_if", None) for info in infos))),
+                has_serializer=bool(serialized & {each.name, "*"})
+                or any(isinstance(mark, PlainSerializer | WrapSerializer) for mark in marks),
+            )
+        )
+    return tuple(found)
+
+
+def marks_of(cls: type, name: str, hint: Any) -> list[object]:
+    """Return a field's `Field(...)` objects and `Annotated` metadata, wherever they stand."""
+    if (info := getattr(cls, "__pydantic_fields__", {}).get(name)) is not None:
+        return [info, *info.metadata, *_metadata(info.annotation)]
+    with suppress(NameError):
+        hint = get_type_hints(cls, include_extras=True).get(name, hint)
+    return [getattr(cls, name, None), *_metadata(hint)]
+
+
+def _metadata(hint: Any, aliases: tuple[object, ...] = ()) -> list[object]:
+    if get_origin(hint) is Annotated:
+        return [*get_args(hint)[1:], *_metadata(get_args(hint)[0], aliases)]
+    inner = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
+    parts = () if hint in aliases else (*get_args(hint), *filter(None, [inner]))
+    return [mark for each in parts for mark in _metadata(each, (*aliases, hint))]
+
+
+def holds_secrets(value: object) -> bool:
+    """Return whether `to_json` leaves out or changes any part of a payload."""
+    return bool(to_json(value) != to_json(value, sensitive=True))
+
+
+def secrets_in(value: object) -> set[str]:
+    """Return the texts in a payload that `to_json` leaves out."""
+    return _texts(to_json(value, sensitive=True)) - _texts(to_json(value))
+
+
+def _texts(content: Any) -> set[str]:
+    if content.__class__ in (dict, list):
+        return {text for each in (content.values() if content.__class__ is dict else content) for text in _texts(each)}
+    return {str(content)} if content.__class__ in (str, int) else set()
+
+
+def to_json(value: object, *, sensitive: bool = False) -> Any:
+    """Convert a payload to values that a session can store.
+
+    With `sensitive`, the result is for Python code: it includes secrets and `repr=False` fields, and integers stay.
+    """
+    return _dump(value, Any, sensitive, _UNKNOWN)
+
+
+def chosen_json(value: object, written: object) -> Any:
+    """Like `to_json` with `sensitive`, but without the generated defaults of the fields that `written` omits."""
+    return _dump(value, Any, True, written)
+
+
+def canonical(content: object) -> str:
+    """Return equal text for equal JSON. A model may write 1 as 1.0, and keys in any order."""
+
+    def number(text: str) -> float:
+        return int(value) if (value := float(text)).is_integer() else value
+
+    text = json.dumps(content, default=lambda value: to_json(value, sensitive=True), skipkeys=True)
+    return json.dumps(json.loads(text, parse_float=number), sort_keys=True)
+
+
+def _dump(value: Any, hint: Any, sensitive: bool, written: Any) -> Any:
+    if isinstance(value, Message):
+        return message_json(value, sensitive=sensitive)
+    if (fields := fields_of(value.__class__)) is not None:
+        return _dump_fields(value, fields, sensitive, written)
+    if _is_subclass(value.__class__, Mapping):
+        items = value.items()
+        keys = {key: str(_dump(key, int, True, _UNKNOWN)) for key, _ in items}
+        return {keys[key]: _dump(each, hint, sensitive, _part(written, keys[key])) for key, each in items}
+    if isinstance(value, _COLLECTIONS):
+        elements = enumerate(cast("list[Any]", value))
+        dumped = [_dump(each, hint, sensitive, _part(written, number)) for number, each in elements]
+        return sorted(dumped, key=canonical) if isinstance(value, set | frozenset) else dumped
+    return _dump_scalar(value, hint, sensitive)
+
+
+def _dump_fields(value: Any, fields: tuple[PayloadField, ...], sensitive: bool, written: Any) -> Any:
+    content: dict[str, Any] = {}
+    for each in fields:
+        given = each.given_in(cast("Any", written)) if isinstance(written, Mapping) else None
+        is_chosen = written is _UNKNOWN or not each.is_generated or (given and _part(written, given) != each.default)
+        part = getattr(value, each.name, None)
+        if is_chosen and (sensitive or not (each.is_hidden or any(test(part) for test in each.exclude_if))):
+            content[each.key] = _dump(part, each.hint, sensitive, _part(written, given))
+            if each.has_serializer and not sensitive:
+                content |= _serialized(value, each, content.pop(each.key))
+    return content
+
+
+def _serialized(value: Any, field: PayloadField, plain: Any) -> dict[str, Any]:
+    """Return a field's plain JSON if its serializer loses nothing, else the serializer's text, or nothing."""
+    try:
+        shown = TypeAdapter(value.__class__).dump_python(value, mode="json", include={field.name}, by_alias=False)[
+            field.name
+        ]
+    except (ValueError, LookupError, TypeError, PydanticUserError):
+        return {}
+    with suppress(ValueError, PydanticUserError):
+        if shown == plain or _read_back(shown, field.hint) == getattr(value, field.name):
+            return {field.key: plain}
+    return {} if isinstance(shown, dict | list) else {field.key: shown}  # A container may hold sensitive fields.
+
+
+def _read_back(content: Any, hint: Any) -> Any:
+    """Convert the JSON of one field to its type, without the field's validators."""
+    bare: Any = cast("Any", Union)[tuple(_options(hint))]
+    return TypeAdapter(bare).validate_python(prepared(content, hint, ""))
+
+
+def as_shown(value: Any, shown: Any, *, only_generated: bool, hint: Any = Any) -> Any:
+    """Copy a payload, and give its fields the values that they have in `shown`, an earlier result of `to_json`."""
+    if canonical(_dump(value, hint, False, _UNKNOWN)) == canonical(shown):
+        return value
+    if (fields := fields_of(value.__class__)) is not None and shown.__class__ is dict:
+        value = copy(value)
+        for each in (each for each in fields if each.key in shown):
+            is_fixed = only_generated and not each.is_generated
+            part = as_shown(getattr(value, each.name), shown[each.key], only_generated=is_fixed, hint=each.hint)
+            object.__setattr__(value, each.name, part)
+        return value
+    elements = cast("list[Any]", value) if value.__class__ in (list, tuple) and shown.__class__ is list else []
+    if elements and len(elements) == len(shown) and all(fields_of(each.__class__) for each in elements):
+        pairs = zip(elements, shown, strict=True)
+        return type(elements)(as_shown(each, part, only_generated=only_generated) for each, part in pairs)
+    return value if only_generated else _read_back(shown, hint)
+
+
+def _dump_scalar(value: Any, hint: Any, sensitive: bool) -> Any:
+    if isinstance(value, Enum):
+        return _dump(value.value, int, sensitive, _UNKNOWN)
+    if isinstance(value, _SECRETS):
+        return _dump(value.get_secret_value(), hint, True, _UNKNOWN) if sensitive else None
+    if isinstance(value, bytes | bytearray):
+        return base64.b64encode(value).decode()
+    if isinstance(value, int) and abs(value) >= _EXACT_LIMIT and not sensitive:
+        return {INT: str(value)} if any(each in (Any, object, str) for each in _leaves(hint)) else str(value)
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    if sensitive and isinstance(value, Iterator):  # Pydantic would consume a file or a generator in the state.
+        return "iterator"
+    return to_jsonable_python(value, fallback=lambda other: type(other).__name__)
+
+
+def _part(written: Any, key: str | int | None) -> Any:
+    try:
+        return written if written is _UNKNOWN else written[key]
+    except (LookupError, TypeError):
+        return None
+
+
+def prepared(content: Any, hint: Any, path: str) -> Any:
+    """Undo the conversions that Pydantic does not. Leave whatever does not fit the type for Pydantic to refuse.
+
+    Raises:
+        ValueError: The message begins with the field's path.
+    """
+    is_object, is_array = isinstance(content, dict), isinstance(content, list)
+    if is_object and content.keys() == {INT}:
+        return _converted(int, content[INT], path, "a whole number")
+    hint = _choose(content, _options(hint))
+    cls, arguments = get_origin(hint) or hint, get_args(hint)
+    if _is_subclass(cls, Message) and not _is_subclass(content.__class__, (Message, NoneType)):
+        return _parsed(content, cls, path)
+    if _is_subclass(cls, Enum):
+        return next((each for each in cls if each.value != content and to_json(each) == content), content)
+    if is_object:
+        hints = {key: each.hint for each in fields_of(cls) or () for key in (each.name, each.key)}
+        other = arguments[-1] if arguments else Any
+        content = for_fields(content, hints or content)
+        return _each({key: (each, hints.get(key, other)) for key, each in content.items()}, path)
+    if is_array:
+        is_fixed = cls is tuple and ... not in arguments and len(arguments) == len(content)
+        kinds = arguments if is_fixed else [arguments[0] if arguments else Any] * len(content)
+        return list(_each(dict(enumerate(zip(content, kinds, strict=True))), path).values())
+    return _prepared_scalar(content, cls, path)
+
+
+def _each(parts: Mapping[Any, tuple[Any, Any]], path: str) -> dict[Any, Any]:
+    return {key: prepared(content, hint, f"{path}.{key}".lstrip(".")) for key, (content, hint) in parts.items()}
+
+
+def _prepared_scalar(content: Any, cls: Any, path: str) -> Any:
+    if _is_secret(cls) and content == "**********":
+        raise ValueError(f"{path}: this is the mask of a secret, not its value")
+    if _is_subclass(cls, (bytes, SecretBytes)) and isinstance(content, str):
+        return _converted(_from_base64, content, path, "Base64")
+    if cls is int and isinstance(content, float) and content.is_integer():
+        if abs(content) >= _EXACT_LIMIT:
+            raise ValueError(f"{path}: this number may have been rounded, so write it as a string of digits")
+        return int(content)
+    is_large = cls is int and isinstance(content, str) and content.removeprefix("-").isdecimal() and len(content) > 15
+    return int(content) if is_large else content
+
+
+def _from_base64(text: str) -> bytes:
+    return base64.b64decode(text.replace("-", "+").replace("_", "/") + "=" * (-len(text) % 4), validate=True)
+
+
+def _converted(convert: Any, content: object, path: str, expected: str) -> Any:
+    try:
+        return convert(content)
+    except (ValueError, TypeError):
+        raise ValueError(f"{path}: expected {expected}") from None
+
+
+def _parsed(content: Any, cls: type[Message], path: str) -> Message:
+    try:
+        return json_format.ParseDict(for_fields(content, cls.DESCRIPTOR.fields_by_name), cls())
+    except (json_format.Error, TypeError) as error:
+        raise ValueError(f"{path}: {error}" if path else str(error)) from None
+
+
+def _is_subclass(hint: object, classes: type | tuple[type, ...]) -> bool:
+    return isinstance(hint, type) and issubclass(hint, classes)
+
+
+def _is_secret(hint: object) -> bool:
+    return _is_subclass(hint, _SECRETS)
+
+
+def _options(hint: Any) -> list[Any]:
+    """Return the members of a union, or the one type, without `Annotated`, `Final`, `NewType` and `type` aliases."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin in (Annotated, Final):  # Pydantic decodes `Base64Bytes` itself.
+        return [Any] if any(isinstance(each, EncodedBytes) for each in arguments) else _options(arguments[0])
+    if origin in (Union, UnionType):
+        return [option for each in arguments for option in _options(each)]
+    if hint is JsonValue:
+        return [Any]
+    inner = None if origin else getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
+    return [hint] if inner is None else _options(inner)
+
+
+def _leaves(hint: Any) -> list[Any]:
+    """Return the types of the values that a type can hold, without the keys of dicts and without entering classes."""
+    leaves: list[Any] = []
+    for option in _options(hint):
+        origin, arguments = get_origin(option), get_args(option)
+        if origin is None or origin is Literal:
+            leaves.append(Any if option in (dict, list) else option)
+        else:
+            values = arguments[-1:] if _is_subclass(origin, Mapping) else arguments
+            leaves += [leaf for each in values for leaf in _leaves(each)]
+    return leaves
+
+
+def _choose(content: Any, options: list[Any]) -> Any:
+    """Guess which member of a union the content is for."""
+    is_object, is_array = isinstance(content, dict), isinstance(content, list)
+
+    def fit(option: Any) -> int:
+        cls = get_origin(option) or option
+        if is_object and (fields := fields_of(option)):
+            given = [(each, content[key]) for each in fields if (key := each.given_in(content))]
+            tags = (_is_choice(value, each.hint) for each, value in given)
+            is_whole = len(given) == len(content) and all(each.given_in(content) for each in fields if each.is_required)
+            return 1 + is_whole + 2 * all(tags)
+        if is_object or is_array:
+            return 2 * _is_subclass(cls, (Mapping, Message) if is_object else (*_COLLECTIONS, MutableSequence, Set))
+        return 2 if cls is content.__class__ else option is not NoneType
+
+    return max(options, key=fit)
+
+
+def _is_choice(value: object, hint: Any) -> bool:
+    """Return False if the type is a `Literal`, such as a union's discriminator, that does not allow the value."""
+    return any(get_origin(each) is not Literal or value in to_json(get_args(each)) for each in _options(hint))

@@ -1,0 +1,110 @@
+"""Refuses a request that has lost a sensitive field on its way through the session state or a model.
+
+Neither holds those fields, and a copy does not say where it came from. So a dict counts as a copy of a response or a
+plan if it has one of its visible fields and lacks a sensitive one. The request must then not leave that field unset.
+Nor may it hold the mask that a serializer has put in the field.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, cast
+
+from google.protobuf.message import Message
+
+from amends._definition.payloads import from_message
+from amends.adk._payloads.arguments import without_fence
+from amends.adk._payloads.json_values import fields_of, to_json
+from amends.errors import AmendsError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+
+class LostFieldError(AmendsError):
+    """A step did not run, because it would get a default in place of a sensitive value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hidden:
+    """A field that the session state does not hold."""
+
+    name: str
+    visible: frozenset[str]
+    """The fields beside it that the state does hold."""
+    value: object = None
+    """None if it is unknown."""
+    mask: object = None
+    """What the field's serializer has put in its place, if anything."""
+
+    def is_lost_in(self, copy: dict[str, Any]) -> bool:
+        if self.mask is not None:
+            return bool(copy.get(self.name) == self.mask)
+        return self.name not in copy and (not self.visible or not self.visible.isdisjoint(copy))
+
+
+def hidden_in(responses: Iterable[object]) -> list[Hidden]:
+    return [found for each in responses for found in _left_out(to_json(each), to_json(each, sensitive=True))]
+
+
+def _left_out(public: Any, whole: Any) -> Iterator[Hidden]:
+    if public.__class__ is whole.__class__ is dict:
+        for name, value in whole.items():
+            if public.get(name).__class__ is value.__class__ is str and public[name] != value:
+                yield Hidden(name, frozenset(public), value, public[name])
+            elif name in public:
+                yield from _left_out(public[name], value)
+            elif value:
+                yield Hidden(name, frozenset(public), value)
+    elif public.__class__ is whole.__class__ is list:
+        for pair in zip(public, whole, strict=False):
+            yield from _left_out(*pair)
+
+
+def check_request(kind: type[object], request: Message, inputs: Iterable[object], hidden: list[Hidden]) -> None:
+    """Raise `LostFieldError` if the request leaves a field unset that one of its `inputs` has lost."""
+    copies = [each for value in inputs for each in _dicts(value)] if hidden else []
+    lost = [each for each in hidden if any(map(each.is_lost_in, copies))]
+    for name, value, may_be_default in _fields(from_message(kind, request)) if lost else ():
+        is_unset = may_be_default and not any(value and (each.name, each.value) == (name, value) for each in hidden)
+        if any(each.name == name and (is_unset if each.mask is None else value == each.mask) for each in lost):
+            raise LostFieldError(
+                f"{kind.__name__} would lose the sensitive field {name!r}, which a copy of a response or a plan does "
+                "not hold: read it from the original output_key with a stage, pivot= or then=, or set it in the copy"
+            )
+
+
+def _dicts(value: Any) -> Iterator[dict[str, Any]]:
+    if value.__class__ is str and without_fence(value).lstrip().startswith(("{", "[")):
+        with suppress(ValueError):
+            value = json.loads(without_fence(value))
+    if value.__class__ is dict:
+        yield value
+    for each in _elements(value):
+        yield from _dicts(each)
+
+
+def _fields(value: Any) -> Iterator[tuple[str, object, bool]]:
+    """Yield the name and JSON of each field at any depth, and whether that may be its default."""
+    parts = _elements(value)
+    if isinstance(value, Message):
+        given = {field.name: each for field, each in value.ListFields()}
+        yield from ((name, None, True) for name in value.DESCRIPTOR.fields_by_name if name not in given)
+        parts = list(given.values())
+    for field in fields_of(value.__class__) or ():
+        parts.append(part := getattr(value, field.name, None))
+        is_default = part == field.default or (not part and not field.is_required and hasattr(part, "__len__"))
+        for name in (field.name, field.key):
+            yield name, to_json(part, sensitive=True), is_default or field.is_generated
+    for each in parts:
+        yield from _fields(each)
+
+
+def _elements(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        return list(cast("Mapping[object, object]", value).values())
+    is_collection = isinstance(value, Sequence | Set) and not isinstance(value, str | bytes | bytearray)
+    return list(cast("Iterable[Any]", value)) if is_collection else []

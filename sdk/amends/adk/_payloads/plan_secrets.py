@@ -1,0 +1,151 @@
+"""Puts back what a session does not keep of an `output_schema` plan: its secrets and its excluded fields."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import is_dataclass
+from typing import Any, cast, get_args, get_origin, get_type_hints
+
+from pydantic import PydanticUserError, RootModel, Secret, SecretBytes, SecretStr, TypeAdapter
+from pydantic.fields import FieldInfo
+from pydantic_core import to_jsonable_python
+
+from amends.adk._payloads.arguments import without_fence
+from amends.adk._payloads.json_values import Excluded, for_fields, marks_of
+from amends.adk._payloads.lost_fields import Hidden
+
+_MASK = "**********"
+_SECRETS = (Secret, SecretStr, SecretBytes)
+
+
+def has_mask(value: Any) -> bool:
+    return any(each.__class__ is str and each == _MASK for each in _scalars(value))
+
+
+def declares_secret(schema: Any) -> bool:
+    """Return whether a type has a secret at any depth."""
+    return any(issubclass(each, _SECRETS) for each in _classes(schema))
+
+
+def excluded_in(schema: Any) -> list[Hidden]:
+    """Return the fields, at any depth, that every plan of a type loses. `left_out_of` finds those that only some do."""
+    found: list[Hidden] = []
+    for cls in _classes(schema):
+        infos = {name: _field_infos(cls, name) for name in _field_names(cls)}
+        names = {name for name, each in infos.items() if any(info.exclude for info in each)}
+        fixed = (name for name in names if all(info.default_factory in (None, list, dict) for info in infos[name]))
+        found += [Hidden(name, frozenset(infos.keys() - names)) for name in fixed]
+    return found
+
+
+def left_out_of(schema: Any, text: str) -> list[Hidden]:
+    """Return the fields whose values a plan loses, as with `exclude_if`. A generated value is no loss."""
+    return _left_out(plan_dump(schema, text), plan_dump(schema, text)) if may_exclude(schema) else []
+
+
+def _left_out(dump: Any, again: Any) -> list[Hidden]:
+    if dump.__class__ in (list, tuple) and again.__class__ in (list, tuple):
+        return [each for pair in zip(dump, again, strict=False) for each in _left_out(*pair)]
+    if dump.__class__ is not dict or again.__class__ is not dict:
+        return []
+    visible = {key: each for key, each in dump.items() if not isinstance(key, Excluded)}
+    lost = (key for key in dump.keys() - visible.keys() if dump[key] is not None and dump[key] == again.get(key))
+    below = (found for key, each in visible.items() for found in _left_out(each, again.get(key)))
+    return [*(Hidden(str(key), frozenset(map(str, visible))) for key in sorted(lost)), *below]
+
+
+def may_exclude(schema: Any) -> bool:
+    infos = (info for cls in _classes(schema) for name in _field_names(cls) for info in _field_infos(cls, name))
+    return any(each.exclude or getattr(each, "exclude_if", None) for each in infos)
+
+
+def _field_infos(cls: type, name: str) -> list[FieldInfo]:
+    return [each for each in marks_of(cls, name, Any) if isinstance(each, FieldInfo)]
+
+
+def _field_names(cls: type) -> list[str]:
+    return list(getattr(cls, "__pydantic_fields__", ())) or list(getattr(cls, "__dataclass_fields__", ()))
+
+
+def _classes(schema: Any) -> list[type]:
+    hints = [schema]
+    for hint in hints:  # The list grows.
+        fields: dict[str, Any] = getattr(hint, "__pydantic_fields__", {})
+        parts = [*get_args(hint), *(each.annotation for each in fields.values()), getattr(hint, "__value__", None)]
+        if not fields and isinstance(hint, type) and (is_dataclass(hint) or issubclass(hint, dict)):  # a `TypedDict`
+            with suppress(NameError):
+                parts += get_type_hints(cast("Any", hint)).values()
+        hints += (each for each in parts if each is not None and each not in hints)
+    return [cls for each in hints if isinstance(cls := get_origin(each) or each, type)]
+
+
+def plan_dump(schema: Any, text: str) -> Any:
+    """Validate a model's text again and return it as dicts and lists with every field, or None if it is invalid."""
+    with suppress(ValueError, PydanticUserError):
+        adapter = TypeAdapter[Any](schema)
+        plan = adapter.validate_json(without_fence(text))
+        return _with_excluded(plan, adapter.dump_python(plan))
+    return None
+
+
+def _with_excluded(value: Any, dump: Any) -> Any:
+    if isinstance(value, RootModel):
+        return _with_excluded(cast("Any", value).root, dump)
+    if dump.__class__ in (list, tuple) and value.__class__ in (list, tuple) and len(dump) == len(value):
+        return list(map(_with_excluded, value, dump))
+    if dump.__class__ is not dict:
+        return dump
+    if value.__class__ is dict:
+        return {key: _with_excluded(value.get(key), each) for key, each in dump.items()}
+    whole = dict(dump)
+    for name in _field_names(value.__class__):
+        infos, part = _field_infos(value.__class__, name), getattr(value, name, None)
+        if key := next((each for each in (name, *(info.serialization_alias for info in infos)) if each in dump), None):
+            whole[key] = _with_excluded(part, dump[key])
+        elif any(each.exclude or getattr(each, "exclude_if", None) for each in infos):
+            whole[Excluded(name)] = _with_excluded(part, TypeAdapter[Any](Any).dump_python(part))
+    return whole
+
+
+def without_excluded(value: Any) -> Any:
+    if value.__class__ is dict:
+        return {key: without_excluded(each) for key, each in for_fields(value, ()).items()}
+    return list(map(without_excluded, value)) if value.__class__ in (list, tuple) else value
+
+
+def unmasked(stored: Any, dump: Any, again: Any) -> Any:
+    """Replace each mask in `stored` with the secret at the same place in `dump`, and add the excluded fields.
+
+    `again` is a second dump of the same text. A value is not restored if it differs there, because it was generated, or
+    if its list was edited, because the elements may have moved.
+    """
+    if issubclass(dump.__class__, _SECRETS):
+        return dump if stored == _MASK and dump == again else stored
+    if stored.__class__ is dict and dump.__class__ is dict and again.__class__ is dict:
+        keys = {str(key): key for key in dump}  # JSON has only text keys.
+        excluded = (key for key in dump if isinstance(key, Excluded) and key not in stored)
+        return {
+            key: unmasked(each, dump.get(name := keys.get(str(key))), again.get(name)) for key, each in stored.items()
+        } | {key: dump[key] for key in excluded if dump[key] == again.get(key)}
+    if stored.__class__ in (list, tuple) and dump.__class__ in (list, tuple) and _is_unchanged(stored, dump, again):
+        return list(map(unmasked, stored, dump, again))
+    return stored
+
+
+def _is_unchanged(stored: Any, dump: Any, again: Any) -> bool:
+    """Return whether each value in `stored` is still that of `dump`. Generated values do not count."""
+    if stored.__class__ is dict and dump.__class__ is dict and again.__class__ is dict:
+        return all(
+            _is_unchanged(stored.get(str(key)), each, again.get(key)) for key, each in for_fields(dump, ()).items()
+        )
+    if stored.__class__ in (list, tuple) and dump.__class__ in (list, tuple):
+        return len(stored) == len(dump) == len(again) and all(map(_is_unchanged, stored, dump, again))
+    if isinstance(dump, _SECRETS):
+        return stored in (_MASK, "", dump)
+    return bool(dump != again or stored in (dump, to_jsonable_python(dump, fallback=str)))
+
+
+def _scalars(value: Any) -> list[object]:
+    if value.__class__ in (dict, list, tuple, set, frozenset):
+        return [each for part in (value.values() if value.__class__ is dict else value) for each in _scalars(part)]
+    return [value]

@@ -1,0 +1,98 @@
+"""Detects a deploy that has changed the agents of an open saga.
+
+ADK and the sequence record progress by agent name. A renamed agent would repeat its work, and an agent that has taken a
+finished one's name or place would never run. The first event of a saga therefore lists its agents.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from types import FunctionType
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends.adk._actions.stage import SagaStage
+from amends.adk._records.history import LAYOUT
+from amends.adk._records.steps import digest
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from google.adk.agents.base_agent import BaseAgent
+
+    from amends.adk._run import Run
+
+
+class _Entry(NamedTuple):
+    path: str
+    method: str
+    source: str
+    """The digest of where a stage takes its input from. Empty if the user has named the stage."""
+
+    @property
+    def name(self) -> str:
+        return self.path.rpartition("/")[2]
+
+    @property
+    def top(self) -> str:
+        return self.path.partition("/")[0]
+
+
+def layout_of(agents: Sequence[BaseAgent], parent: str = "") -> list[list[str]]:
+    """Return the `LAYOUT` metadata: the fields of an `_Entry` for each agent, in order."""
+    found: list[list[str]] = []
+    for agent in agents:
+        step = [agent.action.method.full_name, _source(agent)] if isinstance(agent, SagaStage) else ["", ""]
+        found += [[parent + agent.name, *step], *layout_of(agent.sub_agents, f"{parent}{agent.name}/")]
+    return found
+
+
+def _source(stage: SagaStage) -> str:
+    if not stage.is_named_by_step:
+        return ""
+    function, values = stage.request, list[object]()
+    if isinstance(function, FunctionType):
+        code = function.__code__
+        values += [code.co_name, *code.co_names, *code.co_consts, *(function.__defaults__ or ())]
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # It has no value yet.
+                values.append(cell.cell_contents)
+    return digest(stage.input_key, stage.output_key, *(each for each in values if isinstance(each, str)))[:8]
+
+
+def changed_layout(run: Run) -> str:
+    """Return a reason if the recorded progress no longer fits the agents."""
+    old = [_Entry(*each) for each in (run.history.first.custom_metadata or {}).get(LAYOUT, ())]
+    new = [_Entry(*each) for each in layout_of(run.agents)]
+    if old == new:
+        return ""
+    events = run.history.events()
+    states = [each.actions.agent_state or {} for each in events if each.author == run.sequence.name]
+    finished = {name for each in states for name in each.get("finished", ())}
+    begun = finished | {each.author for each in events}
+    for entry in (each for each in old if each.name in begun):
+        if _is_renumbered(entry, old, new):
+            return f"the stages of {entry.method} have changed since {entry.name} began: give each stage a name="
+        if _has_moved(entry.top, old, new, is_finished=entry.top in finished):
+            return f"{entry.top} or an agent below it was renamed, moved or removed after it had begun"
+    return ""
+
+
+def _is_renumbered(stage: _Entry, old: list[_Entry], new: list[_Entry]) -> bool:
+    """Return whether a stage's name may now belong to another stage of its step, because their order numbers them."""
+    before, now = (
+        {one.name: one.source for one in each if one.source and one.method == stage.method} for each in (old, new)
+    )
+    if not stage.source or stage.name not in now:
+        return False
+    return len(before) != len(now) or (now[stage.name] != stage.source and stage.source in now.values())
+
+
+def _has_moved(top: str, old: list[_Entry], new: list[_Entry], *, is_finished: bool) -> bool:
+    """Compare the agents at and below one of the sequence's own. New agents change no recorded progress."""
+    names, paths = {each.name for each in old}, {each.path for each in old}
+    before, now = (
+        [(one.path, one.method) for one in each if one.top == top and one.name in names] for each in (old, new)
+    )
+    # Finished agents can go, unless a new agent may be one of them. A stage's step may have moved past the commit.
+    is_removed = is_finished and set(now) <= set(before) and all(each.path in paths for each in new)
+    return before != now and (not is_removed or any(method for _, method in set(before) - set(now)))

@@ -1,0 +1,62 @@
+"""Decides which steps of earlier runs a resumed sequence keeps."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from amends.adk._actions.stage import SagaStage
+from amends.adk._records.history import STEP, ToolCall, descendants, tool_calls
+from amends.adk._records.steps import call_digest, call_of, read_saga
+from amends.adk._repairs.plugin import has_own_session
+from amends.adk._replay.own_steps import assume, recorded_steps
+from amends.adk._restarts.reruns import ADVICE
+from amends.adk._restarts.skipped_steps import is_custom
+from amends.adk._run import Run
+
+_RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
+"""How the step of a `saga_tool` ends in earlier releases."""
+
+
+def keep_finished(run: Run) -> None:
+    """Claim the steps of earlier runs. Only interrupted work must request its steps again."""
+    calls = tool_calls(run.history.invocation())
+    interrupted = {call_digest(each.event.id, each.call.id) for each in calls if not each.responded}
+    staged = {(each.custom_metadata or {}).get(STEP) for each in run.history.events()}
+    own = recorded_steps(run)
+    # An earlier release listed no steps. Any of them may belong to an interrupted `AgentTool`.
+    if not run.lists_own_steps and not any(
+        _is_agent_tool(run, each) for each in run.history.calls() if not each.responded
+    ):
+        own = {name for name in run.steps.inherited if not call_of(name)}
+        has_custom = any(map(is_custom, descendants(run.agents)))
+        run.restarts.add_unlisted(
+            name for name in run.steps.unclaimed() if name in own and (has_custom or not _RELEASED_TOOL.search(name))
+        )
+    own |= set[str]() if run.is_strict else run.restarts.received
+    for name in run.steps.inherited:
+        call = call_of(name)
+        if name in staged or name in own or (call.startswith("t") and call not in interrupted):
+            run.saga.keep(name)
+
+
+async def check_guess(run: Run, doubt: str) -> str:
+    """Make the commit unproven. Return a reason if a finished stage shows that the parent means another saga."""
+    assume(run, f"{doubt}: {ADVICE}")
+    for event in (each for each in run.history.events() if STEP in (each.custom_metadata or {})):
+        stage = run.sequence.find_agent(event.author)
+        if isinstance(stage, SagaStage) and await stage.differences(run, run.ctx, event):
+            return f"{doubt}, and {stage.name} now has another request: {ADVICE}"
+    return ""
+
+
+async def fail_unless_rejected(run: Run, steps: list[str]) -> None:
+    """Roll back for interrupted steps that no run has waited for. One may have been rejected since this run began."""
+    effects = run.steps.unclaimed(await read_saga(run.saga))
+    if steps := [name for name in steps if name in effects]:
+        await run.fail(f"this run never requested or awaited these steps: {', '.join(steps)}")
+
+
+def _is_agent_tool(run: Run, call: ToolCall) -> bool:
+    tools: list[Any] = getattr(run.sequence.find_agent(call.event.author), "tools", [])
+    return any(has_own_session(each) and each.name == call.call.name for each in tools)

@@ -1,0 +1,318 @@
+"""Runs a sequence's agents in order, until they end, fail or wait for the user."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, cast
+
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.events import Event, EventActions
+from google.genai import types
+
+from amends.adk._actions.approvals import declined_stage, dropped_question, skipped_stage
+from amends.adk._actions.tool import declined
+from amends.adk._caller_state.snapshot import Given, note_assigned
+from amends.adk._records.history import IN_SAGA, RESTORED, ancestors, descendants, is_parallel
+from amends.adk._repairs.plugin import (
+    WAIT,
+    ended_invocation,
+    expose_work,
+    is_interruption,
+    model_failure,
+    observe,
+    with_watcher,
+)
+from amends.adk._repairs.resume import arrange_events, move_to_end, progress_in, without_transfer
+from amends.adk._repairs.routing import misrouted_answer
+from amends.adk._repairs.unfinished_calls import unfinished_call
+from amends.adk._replay.own_steps import judge_skipped, record_steps
+from amends.adk._replay.past_events import Skipped, wrap_run_async
+from amends.adk._replay.past_state import check_overwritten, end_replay
+from amends.adk._replay.turn_matching import endless_question
+from amends.adk._restarts.skipped_steps import is_custom
+from amends.adk._run import CURRENT
+from amends.adk._stale_input import record_plans
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Mapping, Sequence
+
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.invocation_context import InvocationContext
+
+    from amends.adk._records.history import ToolCall
+    from amends.adk._run import Run
+
+_ABORT = "saga_abort"
+
+
+class _AgentStates(dict[str, Any]):
+    """ADK's `agent_states`. A custom agent that reads its recorded state claims the steps that came before it."""
+
+    def __init__(self, run: Run, states: dict[str, Any]) -> None:
+        super().__init__(states)
+        self._run = run
+
+    def __getitem__(self, agent: str) -> Any:
+        state = super().__getitem__(agent)
+        if state is self._run.progress.states.get(agent):
+            self._run.restarts.continue_at(agent)
+        return state
+
+    def get(self, agent: str, default: Any = None, /) -> Any:
+        return self[agent] if agent in self else default  # noqa: SIM401 - this is `get`
+
+
+def new_event(ctx: InvocationContext, actions: EventActions | None = None, **fields: Any) -> Event:
+    author, actions = cast("BaseAgent", ctx.agent).name, actions or EventActions()
+    return Event(invocation_id=ctx.invocation_id, author=author, branch=ctx.branch, actions=actions, **fields)
+
+
+def asking(questions: Sequence[ToolCall]) -> dict[str, Any]:
+    """Return the fields of an event at which ADK's sequential, parallel and loop agents pause."""
+    parts = [types.Part(function_call=each.call) for each in questions]
+    ids = {each.call.id for each in questions}
+    return {"content": types.Content(role="model", parts=parts), "long_running_tool_ids": ids}
+
+
+async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event]:
+    """Run the outermost sequence's agents. `restored` holds state changes for the next event to carry.
+
+    An event of their own would hide an interrupted tool call from ADK, which looks for it at the end of the session.
+    """
+    stalled = _prepare(run)
+    await _check_declines(run)
+    if await _must_stop(run):
+        return
+    try:
+        async with aclosing(run.share_with(in_order(run, run.ctx, run.agents))) as events:
+            async for event in events:
+                if _intercept(run, event):
+                    if run.halted or run.failure:
+                        break
+                    continue
+                must_stop = await _must_stop(run, event)
+                if run.is_cut_off:  # A callback may have turned the error into a result, which a resume would trust.
+                    return
+                record_steps(run, event)
+                record_plans(run, event)
+                _check_at_checkpoint(run, event)
+                await judge_skipped(run, event)
+                _move_restored(restored, event)
+                async with run.writing:
+                    yield without_transfer(event) if run.ctx.node_path else event
+                _expose_stalled(run, stalled, event)
+                _expose_after_callback(run, event)
+                if must_stop or await _must_stop(run):
+                    return
+    except BaseException as error:
+        if not is_interruption(error):
+            raise
+        run.halted = True
+    finally:
+        end_replay(run)
+    await _check_pause(run)
+
+
+def _check_at_checkpoint(run: Run, event: Event) -> None:
+    """No later run repeats the code before a custom agent's `agent_state`, so this run must record its doubts."""
+    if event.actions.agent_state is not None and dict(run.restarts.paths.get(event.author, ())).get(event.author):
+        check_overwritten(run, event.branch)
+
+
+def _expose_stalled(run: Run, stalled: dict[str | None, Event], event: Event) -> None:
+    """Make interrupted calls the newest event once their answer is used. Another agent's rerun does not use it."""
+    if (calls := stalled.get(event.branch)) and event.get_function_responses():
+        is_other = event.author != calls.author and run.restarts.reruns.active
+        if not is_other:
+            move_to_end(run.ctx.session.events, stalled.pop(event.branch))
+
+
+def _expose_after_callback(run: Run, event: Event) -> None:
+    """A `before_agent_callback` runs again on a resume. The event of its state change hides an interrupted call."""
+    turn = run.turns.get((event.invocation_id, event.branch, event.author))
+    if turn and event.actions is turn.context.actions and event.author in run.progress.states:
+        expose_work(run, event.author, event.branch)
+
+
+def _move_restored(restored: dict[str, Any], event: Event) -> None:
+    if restored and not event.partial:
+        keys = sorted(restored.keys() - event.actions.state_delta.keys())
+        event.custom_metadata = {**(event.custom_metadata or {}), RESTORED: keys}
+        event.actions.state_delta = {**restored, **event.actions.state_delta}
+        restored.clear()
+
+
+def _prepare(run: Run) -> dict[str | None, Event]:
+    """Give the agents a context with the plugin and with their recorded states. Return as `arrange_events` does."""
+    name, stalled, own = run.sequence.name, dict[str | None, Event](), dict[str, Any]()
+    if run.ctx.is_resumable:
+        stalled, events = arrange_events(run.history), run.history.events()
+        run.progress = progress_in(events, {each.name: each for each in descendants(run.agents)})
+        own = next(
+            (each.actions.agent_state for each in reversed(events) if each.author == name and each.actions.agent_state),
+            own,
+        )
+        if run.restarts.events:
+            wrap_run_async()
+    run.ctx = run.ctx.model_copy(
+        update={
+            "plugin_manager": with_watcher(run.ctx.plugin_manager),
+            "agent_states": _AgentStates(run, {**run.progress.states, name: own}),
+            "end_of_agents": dict.fromkeys(+run.progress.ends, True),
+        }
+    )
+    return stalled
+
+
+async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]) -> AsyncGenerator[Event]:
+    """Run the agents that have not finished. Stop after one that leaves a question open."""
+    name = cast("BaseAgent", ctx.agent).name
+    finished: list[str] = ctx.agent_states.get(name, {}).get("finished", [])
+    to_skip, is_outermost = Counter(finished), agents is run.agents
+    for number, agent in enumerate(agents, 1):
+        if to_skip[agent.name] > 0:
+            to_skip[agent.name] -= 1
+            continue
+        async with aclosing(_live(agent).run_live(ctx) if run.live else agent.run_async(ctx)) as events:
+            async for event in events:
+                yield event
+        if reason := ended_invocation(run, agent) or (dropped_question(run) if is_outermost else ""):
+            await run.fail(reason)
+        if await _must_stop(run):
+            return
+        calls = _calls_of(run, [agent])
+        if any(each.is_open for each in calls):
+            return
+        reason = _unfinished_call(run, agent, calls, is_outermost=is_outermost)
+        later = [each for each in agents[number:] if not to_skip[each.name]]
+        if reason := reason or (skipped_stage(run, later) if is_outermost else ""):
+            await run.fail(reason)
+            return
+        finished = [*finished, agent.name]
+        if ctx.is_resumable:
+            yield new_event(ctx, EventActions(agent_state={"finished": finished}))
+
+
+def is_waiting(run: Run, agents: Sequence[BaseAgent]) -> bool:
+    return any(each.is_open for each in _calls_of(run, agents))
+
+
+def task_completed() -> str:
+    """Call this function once you have finished your task, so that the next agent can take over."""
+    return "Task completion signaled."
+
+
+def _live(agent: BaseAgent) -> BaseAgent:
+    """Give a live agent the tool with which ADK lets it end its turn."""
+    tools: list[object] = getattr(agent, "tools", [])
+    if not isinstance(agent, LlmAgent) or any(getattr(each, "__name__", "") == "task_completed" for each in tools):
+        return agent
+    return agent.model_copy(update={"tools": [*tools, task_completed]})
+
+
+def _calls_of(run: Run, agents: Sequence[BaseAgent]) -> list[ToolCall]:
+    """Return the calls of these agents. Those of an author outside the agent tree count for every agent."""
+    others = {each.name for each in descendants(run.agents)} - {each.name for each in descendants(agents)}
+    return [each for each in run.history.calls() if each.owner not in others]
+
+
+def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall], *, is_outermost: bool) -> str:
+    """Check the calls of models. Beside a nested sequence, other agents may still be running."""
+    outside = {each.name: each for each in run.started.values()} | run.adopted
+
+    def is_due(owner: str) -> bool:
+        found = agent.find_agent(owner) or (outside.get(owner) if is_outermost else None)
+        return isinstance(found, LlmAgent)
+
+    return unfinished_call(run.history.events(), [each for each in calls if is_due(each.owner)], run.raised)
+
+
+def _intercept(run: Run, event: Event) -> bool:
+    """Return whether to keep an event from the session. The agents above its author still see it.
+
+    ADK ends an agent whose question is still open if the question was asked before a resume. Its parents would move on,
+    so that event is changed into one that asks again.
+    """
+    if isinstance(event.content, Skipped) or event.id in run.restarts.loaded:
+        return True
+    if event.content is WAIT:
+        questions = run.history.questions()
+    elif event.actions.end_of_agent:
+        questions = [each for each in run.history.questions() if run.is_below(each.owner, event.author)]
+    else:
+        return False
+    if questions:
+        run.ctx.end_of_agents[event.author] = False
+        for name, value in asking(questions).items():
+            setattr(event, name, value)
+    return bool(questions)
+
+
+def note_assignment(values: Mapping[str, object]) -> None:
+    """Keep an assignment to a `State` from the sagas that it is not meant for. They share the session's state."""
+    if (run := CURRENT.get()) is None:
+        note_assigned(values)
+    elif _ABORT in values and not run.is_decided:
+        run.abort_request, run.ctx.session.state[_ABORT] = values[_ABORT], None
+
+
+def earlier_abort(ctx: InvocationContext, given: Given) -> object:
+    """Return the `saga_abort` that this invocation has set for a saga that begins now, as a guard before it does."""
+    has_code_above = any(map(is_custom, ancestors(cast("BaseAgent", ctx.agent))))
+    if given.is_assigned(_ABORT) or (has_code_above and not given.is_stored(_ABORT)):
+        return given.value(_ABORT) or None
+    for event in reversed([*given.outer, *ctx.session.events]):
+        if event.invocation_id == ctx.invocation_id and _ABORT in (changes := event.actions.state_delta):
+            is_in_saga = IN_SAGA in (event.custom_metadata or {}) or ("saga_id" in changes and not changes[_ABORT])
+            if not (is_in_saga and is_parallel(event.branch, ctx.branch)):
+                return None if is_in_saga else changes[_ABORT] or None
+    return None
+
+
+def _abort_request(run: Run) -> object:
+    """Return this saga's value of `saga_abort`. The session may have that of a concurrent saga."""
+    value, events = run.ctx.session.state.get(_ABORT), run.ctx.session.events
+    changes = [each for each in events if _ABORT in each.actions.state_delta]
+    if run.abort_request or not (value or any(each.actions.state_delta[_ABORT] for each in changes)):
+        return run.abort_request
+    own = [each for each in run.history.events() if _ABORT in each.actions.state_delta]
+    is_foreign = any(
+        IN_SAGA in (each.custom_metadata or {}) and each.actions.state_delta[_ABORT] == value for each in changes[-1:]
+    )
+    return (own and own[-1].actions.state_delta[_ABORT]) or (not is_foreign and value)
+
+
+async def _must_stop(run: Run, event: Event | None = None) -> bool:
+    """Roll back if an event or the state says so, and return whether the run has failed."""
+    failure = ended_invocation(run) if event is None else observe(run, event) or model_failure(event)
+    if event is not None and event.long_running_tool_ids and not event.partial and run.cannot_pause:
+        failure = failure or f"{event.author} paused, but {run.cannot_pause}"
+    requested = (event and event.actions.state_delta.get(_ABORT)) or _abort_request(run)
+    if event and event.actions.state_delta.get(_ABORT):
+        event.custom_metadata = {**(event.custom_metadata or {}), IN_SAGA: True}
+    if requested and not run.is_decided:
+        failure = "saga_abort was set" if requested is True else str(requested)
+    if run.ctx.is_aborted:
+        failure = "the invocation was aborted"
+    if first := run.failure or failure:
+        await run.fail(first)
+    return bool(first)
+
+
+async def _check_declines(run: Run) -> None:
+    if stage := declined_stage(run):
+        await run.fail(declined(stage))
+
+
+async def _check_pause(run: Run) -> None:
+    if await _must_stop(run):
+        return
+    questions = run.history.questions()
+    misrouted = (misrouted_answer(run.sequence, each.event.author) for each in questions)
+    if questions and run.cannot_pause:
+        await run.fail(f"{questions[0].event.author} paused, but {run.cannot_pause}")
+    elif run.halted and not questions:
+        await run.fail("a sub-agent stopped without a result or a question")
+    elif reason := next(filter(None, misrouted), "") or endless_question(run):
+        await run.fail(reason)

@@ -1,0 +1,56 @@
+"""Finds the messages that a crash has left unsent in an app that ADK cannot resume."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import TYPE_CHECKING
+
+from google.adk.agents.llm_agent import LlmAgent
+
+from amends.adk._actions.stage import SagaStage
+from amends.adk._records.history import USER, descendants
+from amends.adk._repairs.resume import state_change
+from amends.adk._restarts.skipped_steps import is_custom
+
+if TYPE_CHECKING:
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+
+
+def cannot_repeat(agents: list[BaseAgent]) -> str:
+    """Return why a second run of the agents after an outcome could send something twice. Stages never do."""
+    for agent in descendants(agents):
+        callbacks = (name for name in type(agent).model_fields if name.endswith("_callback") and getattr(agent, name))
+        acts = isinstance(agent, LlmAgent) and any(
+            getattr(agent, name) for name in ("tools", "sub_agents", "code_executor")
+        )
+        if acts or any(callbacks) or is_custom(agent):
+            return f"{agent.name} has tools, callbacks or code of its own, which could send something twice"
+    return ""
+
+
+def has_stage(agents: list[BaseAgent]) -> bool:
+    return any(isinstance(each, SagaStage) for each in descendants(agents))
+
+
+def earlier_context(ctx: InvocationContext, start: Event) -> InvocationContext:
+    """Return the context of an earlier invocation, on a copy of the session that has no later conversation."""
+    events = ctx.session.events
+    end = max(number for number, each in enumerate(events) if each.invocation_id == start.invocation_id) + 1
+    update = {"events": [*events[:end], *map(state_change, events[end:])], "state": deepcopy(ctx.session.state)}
+    message = next(
+        (each for each in events if each.invocation_id == start.invocation_id and each.author == USER), start
+    )
+    session = ctx.session.model_copy(update=update)
+    return ctx.model_copy(
+        update={"invocation_id": start.invocation_id, "session": session, "user_content": message.content}
+    )
+
+
+async def append_to_copy(ctx: InvocationContext, event: Event) -> None:
+    """Do for the copy what the runner does for the session."""
+    event = await ctx.plugin_manager.run_on_event_callback(invocation_context=ctx, event=event) or event
+    if not event.partial:
+        ctx.session.state.update(event.actions.state_delta)
+        ctx.session.events.append(event)

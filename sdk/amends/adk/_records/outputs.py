@@ -1,0 +1,60 @@
+"""Stores a step's response in the session state without its sensitive fields, and puts them back for later steps."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from amends.adk._payloads.arguments import InvalidInputError
+from amends.adk._payloads.json_values import canonical, holds_secrets, to_json
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Mapping
+
+    from amends.adk._records.steps import Result
+
+SOURCE = ":saga_step"
+"""Ends the state key that names the step behind an `output_key`. ADK merges and forwards it with that key."""
+
+
+class UnknownValueError(InvalidInputError):
+    """The value of a state key for this run cannot be known. It is no `KeyError`, so `get` does not hide it."""
+
+    def __init__(self, key: str, why: str) -> None:
+        super().__init__(f"the state key {key!r} cannot be read: {why}")
+
+
+def output_delta(key: str, result: Result, state: Container[str]) -> dict[str, Any]:
+    """Return the state change that stores a response under an `output_key`."""
+    source = result.step if holds_secrets(result.response) else None
+    return {key: to_json(result.response), **({key + SOURCE: source} if source or key + SOURCE in state else {})}
+
+
+def with_secrets(key: str, value: Any, source: str | None, responses: Mapping[str, object]) -> tuple[Any, list[object]]:
+    """Return a stored value with its sensitive fields, and the responses that equal it.
+
+    `source` is the step that wrote the key. Without it, the value may be a copy of another key.
+    """
+    if source and source not in responses:
+        raise UnknownValueError(key, "this run does not have the response that holds its sensitive fields")
+    if source and to_json(responses[source]) == value:
+        return to_json(responses[source], sensitive=True), [responses[source]]
+    equal = [each for each in responses.values() if value and to_json(each) == value]
+    if len({canonical(each) for each in equal}) + bool(source) > 1:
+        raise UnknownValueError(key, "its sensitive fields could come from more than one response")
+    if source:
+        return _merged(key, value, to_json(responses[source]), to_json(responses[source], sensitive=True)), []
+    return to_json(equal[0], sensitive=True) if equal else value, equal
+
+
+def _merged(key: str, edited: Any, public: Any, whole: Any) -> Any:
+    """Apply to `whole` the changes that turned `public` into `edited`."""
+    if edited == public:
+        return whole
+    if public == whole or not isinstance(edited, dict | list) or not isinstance(whole, dict | list):
+        return cast("Any", edited)
+    if not isinstance(edited, dict) or not isinstance(whole, dict):
+        raise UnknownValueError(key, "a list that holds sensitive fields was changed")
+    changed, full = cast("dict[str, Any]", edited), cast("dict[str, Any]", whole)
+    return {name: each for name, each in full.items() if name not in public} | {
+        name: _merged(key, each, public[name], full[name]) if name in public else each for name, each in changed.items()
+    }

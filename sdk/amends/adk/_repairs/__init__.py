@@ -1,0 +1,1 @@
+"""Corrects ADK's resumes and routing, and finds the failures that ADK hides."""

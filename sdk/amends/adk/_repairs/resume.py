@@ -1,0 +1,293 @@
+"""Prepares a resumed invocation, so that ADK continues every agent where it stopped.
+
+ADK finds an agent's place from the last events on the agent's branch. It therefore loses an answer that is not the
+newest event or that shares a message with another branch's answer, and it ends an agent early if an answer arrives
+twice. In a `Workflow` it restores no agent states. The functions here change only this run's copy of the session.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
+from google.adk.events import EventActions
+from google.genai import types
+
+from amends.adk._records.history import (
+    CREDENTIAL,
+    REPEATED,
+    USER,
+    Link,
+    ancestors,
+    descendants,
+    is_parallel,
+    is_within,
+    text_of,
+    tool_calls,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+    from google.adk.sessions import Session
+
+    from amends.adk._records.history import History, ToolCall
+
+TRANSFER = "amends.transfer_to_agent"
+
+
+@dataclass(slots=True)
+class Progress:
+    """Where each agent stopped, by name."""
+
+    states: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
+    ends: Counter[str] = field(default_factory=Counter[str])
+    """How often each agent has ended since its parent last recorded a state."""
+    exits: set[str] = field(default_factory=set[str])
+    """The loops that must end, because an agent in them has escalated."""
+    returning: set[str] = field(default_factory=set[str])
+    """The agents that have nothing left to do, because the agent that they transferred to has ended."""
+
+    def add(self, event: Event, agent: BaseAgent) -> None:
+        if event.actions.escalate:
+            self.exits |= {each.name for each in ancestors(agent) if is_loop(each)}
+        if event.actions.end_of_agent:
+            self.ends[agent.name] += REPEATED not in (event.custom_metadata or {})
+            self.states.pop(agent.name, None)
+            self.exits.discard(agent.name)
+            self.returning.discard(agent.name)
+            if getattr(agent, "mode", None) in (None, "chat"):
+                senders = takewhile(lambda each: isinstance(each, LlmAgent), ancestors(agent))
+                self.returning |= {each.name for each in senders if each.name in self.states}
+        elif event.actions.agent_state is not None:
+            self.states[agent.name] = event.actions.agent_state
+            for each in descendants(agent.sub_agents):  # They start afresh, for example in a loop's next iteration.
+                self.states.pop(each.name, None)
+                self.returning.discard(each.name)
+                del self.ends[each.name]
+        elif event.content:
+            self.states.setdefault(agent.name, {})
+
+
+def progress_in(events: Sequence[Event], agents: Mapping[str, BaseAgent]) -> Progress:
+    progress = Progress()
+    for event in (each for each in events if each.author in agents):
+        progress.add(event, agents[event.author])
+        for name in agents.keys() & _sequences_above(agents[event.author]):  # They record no state at their start.
+            progress.states.setdefault(name, {})
+    progress.ends.update(progress.returning)
+    # Earlier releases let ADK end an agent that still waited.
+    waiting = [agents.get(each.owner) for each in tool_calls(events) if each.is_open or each.is_unused]
+    for name in {each.name for agent in waiting if agent for each in (agent, *ancestors(agent))}:
+        del progress.ends[name]
+    return progress
+
+
+def _sequences_above(agent: BaseAgent) -> list[str]:
+    return [each.parent_agent.name for each in (agent, *ancestors(agent)) if isinstance(each.parent_agent, Link)]
+
+
+def is_loop(agent: BaseAgent) -> bool:
+    return isinstance(agent, LoopAgent)  # pyright: ignore[reportDeprecated] - see the import
+
+
+def without_transfer(event: Event) -> Event:
+    """Hide a transfer between sub-agents from a workflow, which would take it for the sequence's result on a resume."""
+    if not (target := event.actions.transfer_to_agent):
+        return event
+    actions = event.actions.model_copy(update={"transfer_to_agent": None})
+    metadata = {**(event.custom_metadata or {}), TRANSFER: target}
+    return event.model_copy(update={"actions": actions, "custom_metadata": metadata})
+
+
+def arrange_events(history: History) -> dict[str | None, Event]:
+    """Make each unused answer, or else each call that has no result, the newest event on its branch.
+
+    Returns:
+        The calls that must become the newest event once the answer on their branch has been used.
+    """
+    events = history.events()
+    calls = tool_calls(events)
+    answered = [each for each in calls if each.is_question and each.answer is not None]
+    before = tool_calls(list(takewhile(lambda each: each.id != history.first.id, history.invocation())))
+    answered += [each for each in before if each.is_question and each.answer is not None and not each.is_unused]
+    stalled = {id(each.call) for each in calls if not (each.responded or each.blocked or each.is_question)}
+    # A crash came between a request for confirmation and its question, so the tool must ask again.
+    stalled |= {id(part) for each in calls if each.request for part in (each.call, each.request)}
+    own, arranged, last = {id(each) for each in events}, list["Event"](), list["Event"]()
+    for event in history.session.events:
+        if id(event) not in own:
+            arranged.append(event)
+        elif event.author == USER and not event.content:  # It carries only a state change.
+            arranged.append(event.model_copy(update={"author": history.first.author}))
+        elif event.author == USER:
+            arranged += _split(event, answered)
+        else:
+            hidden = (event.custom_metadata or {}).get(TRANSFER)
+            event.actions.transfer_to_agent = hidden or event.actions.transfer_to_agent
+            stays, moves = _divide(event, stalled)
+            arranged += stays
+            last += moves
+    unused = [(each.event, types.Part(function_response=each.answer)) for each in answered if each.is_unused]
+    answers = _by_branch(next(each for each in reversed(events) if each.author == USER), unused) if unused else []
+    history.session.events[:] = [*arranged, *last, *answers]
+    return {each.branch: each for each in last if any(answer.branch == each.branch for answer in answers)}
+
+
+async def load_invocation(ctx: InvocationContext) -> None:
+    """Add the events that `RunConfig.get_session_config` has left out. Other invocations add only state changes."""
+    if ctx.run_config is None or ctx.run_config.get_session_config is None:
+        return
+    loaded = {each.id for each in ctx.session.events}
+    earlier = takewhile(lambda each: each.id not in loaded, await stored_events(ctx))
+    ctx.session.events[:0] = [
+        each if each.invocation_id == ctx.invocation_id else state_change(each) for each in earlier
+    ]
+
+
+async def stored_events(ctx: InvocationContext) -> list[Event]:
+    whole = await ctx.session_service.get_session(app_name=ctx.app_name, user_id=ctx.user_id, session_id=ctx.session.id)
+    return whole.events if whole else []
+
+
+async def reload_session(ctx: InvocationContext, before: Session) -> None:
+    """Drop what a replaced attempt has not stored. Its direct assignments would hide those of the next attempt."""
+    session, known = ctx.session, {each.id for each in before.events}
+    session.events[:] = await stored_events(ctx)
+    if ctx.branch:  # A parallel agent may still need its own assignments.
+        return
+    session.state.clear()
+    session.state.update(before.state)
+    for event in reversed([*takewhile(lambda each: each.id not in known, reversed(session.events))]):
+        session.state.update(event.actions.state_delta)
+
+
+def state_change(event: Event) -> Event:
+    rewind = event.actions.rewind_before_invocation_id
+    actions = EventActions(state_delta=event.actions.state_delta, rewind_before_invocation_id=rewind)
+    return event.model_copy(update={"content": None, "actions": actions, "long_running_tool_ids": None})
+
+
+def move_to_end(events: list[Event], event: Event) -> None:
+    """Make an event the newest. Its state change stays in place if a later event has replaced one of its values."""
+    later = takewhile(lambda each: each is not event, reversed(events))
+    if all(each.actions.state_delta.keys().isdisjoint(event.actions.state_delta) for each in later):
+        events[:] = [*(each for each in events if each is not event), event]
+        return
+    moved = event.model_copy(update={"actions": event.actions.model_copy(update={"state_delta": {}})})
+    events[:] = [*(state_change(each) if each is event else each for each in events), moved]
+
+
+def hide_repeated_texts(events: list[Event], invocation: str, agent: str, callers: Sequence[str]) -> None:
+    """Hide the texts that restarted custom `callers` have repeated inside an agent's turn. They hide calls from ADK."""
+    said, is_inside = set[str](), False
+    for event in [each for each in events if each.invocation_id == invocation]:
+        if event.author == agent:
+            is_inside = not event.actions.end_of_agent
+        elif event.author in callers and (text := text_of(event)) and not event.get_function_calls():
+            if not is_inside:
+                said.add(text)
+            elif text in said and event.actions == EventActions():
+                events[:] = [each for each in events if each is not event]
+
+
+def expose_call(
+    events: list[Event], calls: list[ToolCall], agent: str, branch: str | None, callers: Sequence[str]
+) -> None:
+    """Move an agent's interrupted call past the events that callbacks and its custom `callers` have added since."""
+    related = (each for each in reversed(events) if not is_parallel(each.branch, branch))
+    visible = (each for each in related if each.author == USER or is_within(branch, each.branch))  # as in ADK
+    last = next((each for each in visible if each.content and each.author not in callers), None)
+    if (
+        last
+        and last.author == agent
+        and any(each.event is last and not (each.responded or each.is_question) for each in calls)
+    ):
+        move_to_end(events, last)
+
+
+def expose_credential(events: list[Event], calls: list[ToolCall], agent: str) -> None:
+    """Move an agent's unused credential past the texts that restarted code has added. ADK reads only the last event."""
+    unused = {each.call.id for each in calls if each.owner == agent and each.is_unused and each.call.name == CREDENTIAL}
+    answers = (each for each in reversed(events) if unused and each.author == USER)
+    if last := next((each for each in answers if any(one.id in unused for one in each.get_function_responses())), None):
+        move_to_end(events, last)
+
+
+def expose_turn(events: list[Event], calls: list[ToolCall], invocation: str, agent: str) -> None:
+    """Move an agent's unfinished turn past the reruns of other agents. They may reuse the ids of its calls."""
+    own = {each.call.id for each in calls if each.event.author == agent}
+
+    def is_own(event: Event) -> bool:
+        is_answer = event.author == USER and any(each.id in own for each in event.get_function_responses())
+        return is_answer or (event.author == agent and event.content is not None)
+
+    current = (each for each in reversed(events) if each.invocation_id == invocation)
+    turn = list(filter(is_own, takewhile(lambda each: each.author != agent or not each.actions.end_of_agent, current)))
+    last = next(iter(turn), None)
+    if last and (last.get_function_responses() or (last.get_function_calls() and not last.long_running_tool_ids)):
+        for each in reversed(turn):
+            move_to_end(events, each)
+
+
+def prepare_sub_agent(ctx: InvocationContext, agent: str) -> None:
+    """Prepare a single-turn or task sub-agent, which has a branch of its own for each call.
+
+    ADK keeps the agent state of an earlier call, and then tries to resume a new one. On a resume it adds a single-turn
+    agent's input last, and the model forgets its work.
+    """
+    events = ctx.session.events
+    own = [number for number, each in enumerate(events) if each.branch == ctx.branch]
+    if all(events[number].author != agent for number in own):
+        ctx.agent_states.pop(agent, None)
+    if len(own) > 1 and (last := events[own[-1]]).author == USER and not last.invocation_id:
+        events.insert(own[0], events.pop(own[-1]))
+
+
+def _divide(event: Event, stalled: set[int]) -> tuple[list[Event], list[Event]]:
+    """Return an event without its stalled calls and their responses, and an event with only those calls."""
+    parts = (event.content.parts or []) if event.content else []
+    moves = [each for each in parts if id(each.function_call) in stalled]
+    stays = [each for each in parts if id(each.function_call or each.function_response) not in stalled]
+    if event.content is None or len(stays) == len(parts):
+        return [event], []
+    if moves and len(moves) == len(event.get_function_calls()):
+        return [], [event]
+    rest = event.model_copy(update={"content": types.Content(role=event.content.role, parts=stays)})
+    moved = {"content": types.Content(role="model", parts=moves), "long_running_tool_ids": None}
+    return [rest], [event.model_copy(update={**moved, "actions": EventActions()})] if moves else []
+
+
+def _split(message: Event, answered: list[ToolCall]) -> list[Event]:
+    """Put each answer in a message on its question's branch. Leave out repeated and unused answers."""
+    kept: list[tuple[Event, types.Part]] = []
+    for part in (message.content.parts or []) if message.content else []:
+        response = part.function_response
+        if question := next((each for each in answered if each.answer is response), None):
+            kept += [] if question.is_unused else [(question.event, part)]
+        elif not response or not any(_is_repeated(response, each) for each in answered):
+            kept.append((message, part))
+    return _by_branch(message, kept)
+
+
+def _is_repeated(response: types.FunctionResponse, question: ToolCall) -> bool:
+    return response.id == question.call.id and (question.target is not None or response == question.answer)
+
+
+def _by_branch(message: Event, parts: list[tuple[Event, types.Part]]) -> list[Event]:
+    grouped: dict[tuple[str | None, str | None], list[types.Part]] = {}
+    for source, part in parts:
+        grouped.setdefault((source.branch, source.isolation_scope), []).append(part)
+    return [
+        message.model_copy(
+            update={"branch": branch, "isolation_scope": scope, "content": types.Content(role=USER, parts=each)}
+        )
+        for (branch, scope), each in grouped.items()
+    ]

@@ -1,0 +1,104 @@
+"""Finds the finished turns that ADK starts again by itself. Such a turn may not add a step, which would run twice.
+
+ADK keeps no progress inside a node, so a resume or a retry starts the node's agents from the top. It also continues an
+interrupted transfer by starting the target, even one that has ended, and asks a model again if a crash came between its
+answer and its end. In an app that is not resumable, a retry starts every agent again.
+"""
+
+from __future__ import annotations
+
+from itertools import takewhile
+from typing import TYPE_CHECKING
+
+from google.adk.agents.llm_agent import LlmAgent
+
+from amends.adk._records.history import REMARKS, STEP, USER, is_within, text_of, tool_calls
+from amends.adk._records.steps import call_digest, call_of
+from amends.adk._repairs.resume import TRANSFER
+from amends.adk._run import DELEGATE
+from amends.errors import AmendsError
+
+if TYPE_CHECKING:
+    from google.adk.agents.context import Context
+    from google.adk.events import Event
+
+    from amends.adk._records.steps import Request
+    from amends.adk._run import Run, Turn
+
+
+def is_finished(run: Run, turn: Turn) -> bool:
+    """Return whether a turn that starts in the sequence's session has already run to its end."""
+    if turn.context.session is not run.ctx.session:
+        return False
+    if turn.context.node_path != (run.ctx.node_path or ""):
+        return _has_ended_in_node(run, turn)
+    is_target = isinstance(turn.agent.parent_agent, LlmAgent) and not isinstance(turn.agent, LlmAgent)
+    return is_target and _has_ended_every_transfer(run, turn.agent.name)
+
+
+def answered_events(run: Run, context: Context) -> list[Event]:
+    """Return the events of a model's current turn that came before its answer in an earlier run."""
+    name, turn = context.agent_name, run.turn_of(context)
+    is_task = turn is not None and getattr(turn.agent, "mode", None) == "task"  # Its texts ask the user.
+    if is_task or not (run.ctx.is_resumable and context.session is run.ctx.session):
+        return []
+    events = [each for each in run.history.events() if each.author == USER or is_within(each.branch, context.branch)]
+    own = [number for number, each in enumerate(events) if (each.author, each.branch) == (name, context.branch)]
+    if "@" not in (context.branch or "").rpartition(".")[2]:  # A sub-agent has a branch for each call, with one turn.
+        own = [*takewhile(lambda number: not events[number].actions.end_of_agent, reversed(own))][::-1]
+    remarks = {each for number in own for each in (events[number].custom_metadata or {}).get(REMARKS, ())}
+    for number in reversed(own):
+        event, before = events[number], events[own[0] : number]
+        is_text = event.id in run.restarts.loaded and text_of(event) and not event.get_function_calls()
+        if (
+            is_text
+            and event.id not in remarks
+            and not any(each.is_open or each.is_unused for each in tool_calls(before))
+        ):
+            return before
+    return []
+
+
+def check_repeat(run: Run, request: Request) -> None:
+    """Refuse a repeatable effect that a model may be requesting only because ADK has asked it again.
+
+    Raises:
+        AmendsError: A step of an earlier run has an equal request.
+    """
+    delegate = DELEGATE.get()
+    if not (delegate and request.repeatable) or request.action.options.get("read_only") or run.steps.step_of(request):
+        return
+    calls = {call_digest(event.id, each.id) for event in delegate.answered for each in event.get_function_calls()}
+    staged = {(event.custom_metadata or {}).get(STEP) for event in delegate.answered}
+    steps = [
+        name for name in run.steps.inherited if not run.ctx.is_resumable or call_of(name) in calls or name in staged
+    ]
+    if step := run.steps.find_equal(request, steps) or run.steps.find_as_written(request, steps):
+        cause = "asked a model again after its answer" if run.ctx.is_resumable else "started the invocation again"
+        advice = "" if run.ctx.is_resumable else ": make the app resumable"
+        raise AmendsError(f"ADK {cause}, and {request.agent} repeats the request of step {step}{advice}")
+
+
+def _has_ended_in_node(run: Run, turn: Turn) -> bool:
+    name, path = turn.agent.name, turn.context.node_path
+    if isinstance(turn.agent, LlmAgent) and path.rpartition("/")[2].partition("@")[0] == name:
+        return False  # ADK continues a model that is itself the node.
+    events = [each for each in run.history.events() if each.node_info.path == path]
+    failed = max((number for number, each in enumerate(events) if each.error_code), default=0)
+    earlier = (each for number, each in enumerate(events) if number < failed or each.id in run.restarts.loaded)
+    return any(_ends(each, name) for each in earlier)
+
+
+def _has_ended_every_transfer(run: Run, agent: str) -> bool:
+    """Compare counts, because a resume reorders the events."""
+    events = run.history.events()
+    transfers = {
+        each.id
+        for each in events
+        if agent in (each.actions.transfer_to_agent, (each.custom_metadata or {}).get(TRANSFER))
+    }
+    return 0 < len(transfers) <= len({each.id for each in events if _ends(each, agent)} & run.restarts.loaded)
+
+
+def _ends(event: Event, agent: str) -> bool:
+    return event.author == agent and bool(event.actions.end_of_agent or STEP in (event.custom_metadata or {}))

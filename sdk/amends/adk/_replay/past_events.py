@@ -1,0 +1,128 @@
+"""Gives a restarted custom agent the events that its sub-agent's turn had in earlier runs.
+
+A plugin can answer for an agent with only one event, and ADK has no other hook between an agent and its parent. So the
+first resume that needs it wraps `BaseAgent.run_async`. The copies keep their ids, by which the sequence drops them.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from functools import cache, wraps
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.base_agent import BaseAgent
+from google.adk.agents.llm_agent import LlmAgent
+from google.genai import types
+
+from amends.adk._records.history import ANSWER, CONFIRMATION, CREDENTIAL, REMARKS, STEP, text_of
+from amends.adk._replay.own_steps import assume
+from amends.adk._run import CURRENT
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+
+    from amends.adk._run import Run
+
+_QUESTIONS = (CONFIRMATION, CREDENTIAL, "adk_request_input")
+"""ADK pauses at a call with one of these names, even if it has an answer."""
+
+
+class Skipped(types.Content):
+    """Content that only the agents above its author see. The sequence neither stores nor yields its event."""
+
+
+@cache
+def wrap_run_async() -> None:
+    """Install the wrapper. It changes nothing for an agent that has no recorded turn in the current sequence."""
+    run_async = BaseAgent.run_async
+
+    @wraps(run_async)
+    def wrapper(self: BaseAgent, *arguments: Any, **options: Any) -> AsyncGenerator[Event]:
+        run, events = CURRENT.get(), run_async(self, *arguments, **options)
+        return _with_past(run, self.name, events) if run and self.name in run.restarts.events else events
+
+    setattr(BaseAgent, "run_async", wrapper)  # noqa: B010 - type checkers refuse an assignment to a method
+
+
+async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
+    """Yield the copies before the turn's first event, or in place of the marker of a skipped turn."""
+    async with aclosing(events):
+        past = run.restarts.past_events[agent] = list["Event"]()  # The plugin fills it when the agent starts.
+        first, shown = await anext(events, None), {each.id for each in past}
+        for each in past:
+            yield each
+        if first and first.id not in shown and not (past and isinstance(first.content, Skipped)):
+            yield first
+        async for each in events:
+            if each.id not in shown:  # A custom agent further down gets copies too.
+                yield each
+
+
+def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int, *, is_finished: bool) -> None:
+    """Queue a recorded turn's events for the agent's parent. Turns are numbered as in `turns_of`."""
+    own, past = _own_events(run, agent, ctx, number), run.restarts.past_events.pop(agent.name, None)
+    if past is not None:
+        past += filter(None, map(_copy, _without_replaced(run, own, is_finished=is_finished)))
+    answers = [each for each in own if each.author == agent.name and each.content]
+    has_answered = any(text_of(each) or each.actions.transfer_to_agent or each.is_final_response() for each in answers)
+    if own and (past is None or (is_finished and isinstance(agent, LlmAgent) and not has_answered)):
+        advice = "call its run_async, and yield each of its events"
+        assume(run, f"code started again, and {agent.name} could not repeat the events of its turn: {advice}")
+
+
+def has_results(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool:
+    """Return whether an unfinished turn has given its parent a text or a result that ADK does not yield again."""
+    events = _without_replaced(run, _own_events(run, agent, ctx, number), is_finished=False)
+    asked = {name for each in events for name in each.long_running_tool_ids or ()}
+    return any(
+        text_of(each)
+        or any(one.id not in asked for one in each.get_function_responses())
+        or (STEP in (each.custom_metadata or {}) and each.actions.state_delta)
+        for each in filter(None, map(_copy, events))
+    )
+
+
+def _own_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[Event]:
+    """Leave out the events of an agent that a tool call started. They go straight to the runner."""
+    recorded = run.restarts.events_of(agent.name, number)
+    return [each for each in recorded if "@" not in (each.branch or "").removeprefix(ctx.branch or "")]
+
+
+def stage_event(run: Run, step: str) -> Event | None:
+    """Copy the event of the stage that called a step in an earlier run. A stage that reuses the step yields it."""
+    earlier = (each for each in run.history.events() if each.id in run.restarts.loaded)
+    return next((_copy(each) for each in earlier if (each.custom_metadata or {}).get(STEP) == step), None)
+
+
+def _without_replaced(run: Run, events: list[Event], *, is_finished: bool) -> list[Event]:
+    """Leave out an answer if a crash came before its agent's end. ADK then asks the model again."""
+    kept, following = list["Event"](), dict[str, "Event"]()
+    for event in reversed(events):
+        if later := following.get(event.author):
+            is_cut = not later.actions.end_of_agent and event.id not in (later.custom_metadata or {}).get(REMARKS, ())
+        else:
+            is_cut = not is_finished and event.author in run.progress.states
+        kept += [] if is_cut and ANSWER in (event.custom_metadata or {}) else [event]
+        if event.content or event.actions.end_of_agent:
+            following[event.author] = event
+    return kept[::-1]
+
+
+def _copy(event: Event) -> Event | None:
+    """Copy an event without its questions, and without the interim results of the tools that asked them."""
+    copy = event.model_copy(update={"long_running_tool_ids": None}, deep=True)
+    asked = {*copy.actions.requested_tool_confirmations, *copy.actions.requested_auth_configs}
+    copy.actions.requested_tool_confirmations, copy.actions.requested_auth_configs = {}, {}
+    if not (copy.content and copy.content.parts):
+        return copy
+    parts = [
+        each
+        for each in copy.content.parts
+        if not (each.function_call and each.function_call.name in _QUESTIONS)
+        and not (each.function_response and each.function_response.id in asked)
+    ]
+    copy.content = Skipped(role=copy.content.role, parts=parts)
+    return copy if parts else None

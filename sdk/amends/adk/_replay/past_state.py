@@ -1,0 +1,116 @@
+"""Gives restarted code the state that a skipped turn had left, in place of a later value.
+
+A loop reads its sub-agent's `output_key` after each turn, and the session holds only the last value. A replay changes
+only this run's copy of the state, and the stored values return before any turn that has work left. The exception is a
+key that restarted code has written again, as with a reset: the turn's value is then stored again too.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from itertools import dropwhile
+from typing import TYPE_CHECKING, Any
+
+from amends.adk._records.history import is_parallel, writes
+from amends.adk._replay.own_steps import record_restored
+from amends.adk._restarts.turn_inputs import value_digest
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from google.adk.events import Event
+
+    from amends.adk._run import Run
+
+_SHARED = ("user:", "app:")
+
+
+async def replay(run: Run, agent: str, written: Mapping[str, Any]) -> None:
+    """Show the values that a finished turn wrote."""
+    replayed, state = run.restarts.inputs.replayed, run.ctx.session.state
+    for key, value in written.items():
+        last = _last_change(run, key)
+        if last is None or _is_repeated(run, last, key) or value_digest(state.get(key)) == value_digest(value):
+            continue
+        if key.startswith(_SHARED) and key not in replayed and state.get(key) != last.actions.state_delta[key]:
+            continue  # Another session has changed it.
+        if not (key in replayed or run.is_below(last.author, agent)):
+            if not _may_repeat(run, agent, last, written):
+                continue
+            run.restarts.doubts.overwritten.setdefault(key, (agent, last.branch))
+        state[key] = replayed[key] = deepcopy(value)
+    await restore(run, agent, written)
+
+
+async def restore(run: Run, agent: str, written: Mapping[str, Any]) -> None:
+    """Store an agent's values again where a repeated write has replaced them. Note each value that stays lost."""
+    state, doubts, restored = run.ctx.session.state, run.restarts.doubts, dict[str, Any]()
+    for key, value in written.items():
+        if value_digest(state.get(key)) == value_digest(value):
+            continue
+        if (last := _last_change(run, key)) and _is_repeated(run, last, key):
+            doubts.overwritten.setdefault(key, (agent, last.branch))
+            run.restarts.inputs.replayed.pop(key, None)
+            restored[key] = deepcopy(value)
+        else:
+            doubts.lost_outputs.add((agent, key))
+    if restored:
+        await record_restored(run, restored)
+
+
+def _may_repeat(run: Run, agent: str, change: Event, written: Mapping[str, Any]) -> bool:
+    """Return whether restarted code is likely to make a change again. Undeclared code may skip it by another key."""
+    callers = run.restarts.custom_callers(agent)
+    is_restarted = change.id in run.restarts.loaded and any(run.is_below(change.author, each) for each in callers)
+    return is_restarted and (run.is_strict or set(run.restarts.inputs.earlier_keys()) <= written.keys())
+
+
+def _is_repeated(run: Run, change: Event, key: str) -> bool:
+    """Return whether this run has stored a value only because it goes through the work of an earlier run again."""
+    if change.id in run.restarts.loaded:
+        return False
+    earlier = (each for each in _writes(run, key) if each.id in run.restarts.loaded)
+    return change.author == run.sequence.name or any(_write(each, key) == _write(change, key) for each in earlier)
+
+
+def check_overwritten(run: Run, branch: str | None) -> None:
+    """Note each key that showed an agent's value, if restarted code has not repeated the changes that came after it."""
+    restarts, doubts = run.restarts, run.restarts.doubts
+    for key, (agent, own_branch) in list(doubts.overwritten.items()):
+        if is_parallel(own_branch, branch):
+            continue
+        del doubts.overwritten[key]
+        reached = doubts.of.keys() - set(restarts.custom_callers(agent))
+        others = (each for each in _unrepeated(run, agent, key) if not any(run.is_below(each, one) for one in reached))
+        doubts.lost_outputs |= {(each, key) for each in others}
+
+
+def _unrepeated(run: Run, agent: str, key: str) -> set[str]:
+    """Return who has changed a key since an agent first wrote it, with a value that this run has not written."""
+    events = _writes(run, key)
+    repeated = {_write(each, key) for each in events if each.id not in run.restarts.loaded}
+    later = dropwhile(lambda each: not run.is_below(each.author, agent), events)
+    return {each.author for each in later if _write(each, key) not in repeated}
+
+
+def end_replay(run: Run, branch: str | None = None) -> None:
+    """Put the stored values back, except for parallel agents, and where code has assigned another value since."""
+    check_overwritten(run, branch)
+    replayed, state = run.restarts.inputs.replayed, run.ctx.session.state
+    for key in list(replayed):
+        last = _last_change(run, key)
+        if last and not is_parallel(last.branch, branch) and state.get(key) is replayed.pop(key):
+            state[key] = last.actions.state_delta[key]
+
+
+def _writes(run: Run, key: str) -> list[Event]:
+    return [each for each in run.history.events() if writes(each, key)]
+
+
+def _write(event: Event, key: str) -> tuple[str, str]:
+    return event.author, value_digest(event.actions.state_delta.get(key))
+
+
+def _last_change(run: Run, key: str) -> Event | None:
+    events = () if key.startswith("temp:") else reversed(run.history.events())
+    return next((each for each in events if key in each.actions.state_delta), None)

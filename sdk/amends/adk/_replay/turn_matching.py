@@ -1,0 +1,512 @@
+"""Decides which turn of a sub-agent a restarted custom agent means: a finished one, the unfinished one or a new one.
+
+The custom agent may start from the top or continue midway. If the input that it gives the sub-agent does not show
+which, the turn runs as a rerun, and `Reruns` judges it by the facts that this module collects.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
+from google.adk.tools.base_tool import BaseTool
+from google.genai import types
+
+from amends.adk._records.history import CONFIRMATION, CREDENTIAL, FACTS, descendants
+from amends.adk._replay.own_steps import assume, open_turns
+from amends.adk._replay.past_events import has_results, repeat_events
+from amends.adk._replay.past_state import end_replay, replay, restore
+from amends.adk._restarts.reruns import ADVICE, CODE, MAY_BE_DUE, MODEL, PROGRESS, SAME_ITEMS, STEP_NAME, fact
+from amends.adk._restarts.skipped_steps import custom_children, is_custom
+from amends.adk._restarts.turn_inputs import value_digest
+from amends.adk._run import call_event, written
+from amends.errors import AmendsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.context import Context
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+    from google.adk.models.llm_request import LlmRequest
+    from google.adk.models.llm_response import LlmResponse
+    from google.protobuf.message import Message
+
+    from amends.adk._records.steps import Request, Result
+    from amends.adk._restarts.turn_inputs import Input
+    from amends.adk._run import Run, Turn
+
+_MAX_EQUAL_TURNS = 3
+_SAME_INPUT = "write the same values after a restart, or yield an agent_state after each turn and continue from it"
+
+
+async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tuple[bool, str]:
+    """Pass the finished turns before the one that starts now.
+
+    Returns:
+        Whether that turn is finished, and a reason to roll back if it can neither run nor be skipped.
+    """
+    name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
+    if not (callers := restarts.custom_callers(name)):
+        return False, ""
+    given = restarts.inputs.take(agent, callers, run.ctx.session)
+    if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
+        return False, ""
+    given = _ignore_new_values(run, name, given, callers[-1])
+    reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
+    turns = restarts.doubts.of[name]
+    turns.parent, turns.is_declared = callers[-1], _is_declared(run, name)
+    turns.add(given, restarts.inputs_of(name), is_kept=name in restarts.kept)
+    if not run.ctx.is_resumable:
+        return False, ""
+    if not run.is_strict and len(turns.inputs) == 1 and turns.matched and not turns.is_alike:
+        restarts.continue_at(name, turns.matched)  # The input identifies a later turn, so the loop continues midway.
+    restarts.inputs.unrecorded[name] = given.whole
+    if run.is_decided:
+        return await _match_after_outcome(run, agent, ctx, given)
+    if reruns.left[name] > 0:
+        _rerun(run, agent, callers[-1])
+        return False, ""
+    return await _match(run, agent, ctx, given, callers[-1])
+
+
+def _ignore_new_values(run: Run, agent: str, given: Input, parent: str) -> Input:
+    """Let the other values identify a turn on the way to an unfinished one. A new value may only be a time."""
+    turns, finished = run.restarts.turns_of(agent)
+    if run.is_strict or run.is_decided or not run.ctx.is_resumable or finished not in turns:
+        return given
+    if recorded := given.as_recorded(turns.values()):
+        assume(run, _other_input(run, parent, agent, given))
+    return recorded or given
+
+
+def _other_input(run: Run, parent: str, agent: str, given: Input) -> str:
+    keys = given.new_keys(run.restarts.turns_of(agent)[0].values())
+    names = ", ".join(f"state key {key.partition(':')[2]!r}" if ":" in key else f"its {key}" for key in keys)
+    problem = f"{parent} started again and gave {agent} other input than in its finished turns"
+    return f"{problem}{names and f' ({names})'}: {_SAME_INPUT if run.is_strict else ADVICE}"
+
+
+def _is_declared(run: Run, agent: str) -> bool:
+    """Return whether the user has declared that an agent's parent starts from the top."""
+    return run.is_strict and agent not in run.restarts.kept
+
+
+async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input) -> tuple[bool, str]:
+    """Skip a turn if a finished one had its input and its requests. No rerun is possible, because nothing is undone."""
+    name, restarts = agent.name, run.restarts
+    turns, finished = restarts.turns_of(name)
+    fitting = [number for number, each in turns.items() if given.fits(each)]
+    is_known = len(fitting) == 1 and (run.is_strict or (len(turns) == 1 and restarts.is_on_the_way(name)))
+    for number in (each for each in fitting if each < finished):
+        is_equal = await _has_equal_requests(run, agent, ctx, number)
+        if is_equal is not False and _was_supplied(run, agent) and not is_known:
+            return False, f"{name} started again, and its input does not show whether its turn is finished: {ADVICE}"
+        if is_equal:
+            assume_sent(run, [name] if restarts.stages_in(name, number) else [])
+            await replay(run, name, restarts.outputs_of(name, number))
+            repeat_events(run, agent, ctx, number, is_finished=True)
+            restarts.take_turn(name, number)
+            return True, ""
+    if name in run.progress.states and fitting and fitting[-1] >= finished:  # ADK continues that turn.
+        restarts.take_turn(name, fitting[-1])
+    _forget_ends(run, agent)
+    return False, ""
+
+
+def assume_sent(run: Run, agents: list[str]) -> None:
+    """Note that these turns after the outcome do not send a request, because an earlier run has sent an equal one."""
+    for turns in (run.restarts.doubts.of[name] for name in agents):
+        turns.is_assumed |= not turns.is_declared
+
+
+async def _has_equal_requests(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool | None:
+    """Compare the requests that an agent's stages would make with those of a finished turn. None means unknown."""
+    events = {each.author: each for each in reversed(run.restarts.stages_in(agent.name, number))}
+    stages: list[Any] = [each for each in descendants([agent]) if each.name in events and hasattr(each, "action")]
+    changes = [await each.differences(run, ctx, events[each.name]) for each in stages]
+    return False if any(changes) else None if None in changes else True
+
+
+async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input, parent: str) -> tuple[bool, str]:
+    name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
+    finished = run.progress.ends[name] if run.ctx.end_of_agents.get(name) else 0
+    is_waiting = any(run.is_below(each.owner, name) for each in run.history.calls() if each.is_open or each.is_unused)
+    if is_waiting and run.lists_own_steps:  # `Progress` has none then: earlier releases ended an agent that waited.
+        finished = restarts.turns_of(name)[1]
+    if finished <= 0:
+        _check_unfinished(run, agent, given, parent)
+        return False, ""
+    number, is_certain = _find(run, agent, given, finished, is_waiting=is_waiting)
+    if number is None or (number == finished and _may_ask_forever(run, name, given)):
+        return False, _other_input(run, parent, name, given)
+    if is_certain and number < finished:
+        if not (is_equal := await _has_equal_requests(run, agent, ctx, number)):
+            problem = "cannot compare its requests with" if is_equal is None else "has other requests than"
+            return False, f"{parent} started again, and {name} {problem} its finished turn: {SAME_ITEMS}"
+        await _skip(run, agent, ctx, number)
+        return True, ""
+    if not is_certain:
+        reruns.left[name] = finished - (number if number < finished else 0)
+        _rerun(run, agent, parent)
+        if name in run.progress.states and reruns.is_judged(reruns.active[name]):
+            restarts.pass_turns(name, number)
+            restarts.enter(name)  # An unfinished rerun also stands for the turn that it repeats.
+    elif number == finished and name not in restarts.kept:
+        turns = restarts.turns_of(name)[0]
+        first = next(filter(given.fits, turns.values()), given.whole)
+        reruns.progress[name] = [fact(PROGRESS, parent, *each) for each in given.whole.items() - first.items()]
+        if turns.get(finished) == given.whole and first != given.whole:
+            restarts.rejoin(parent)
+            restarts.doubts.of[name].is_counted = True
+    restarts.pass_turns(name, number if is_certain or name not in run.progress.states else finished)
+    _forget_ends(run, agent)
+    return False, ""
+
+
+def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
+    """Return whether a loop from the top may be using the answer to a later item's question for its first item.
+
+    It would then ask that question again after each answer. With "rerun", the passed steps rule out a commit anyway.
+    """
+    restarts, (turns, finished) = run.restarts, run.restarts.turns_of(agent)
+    if agent in restarts.kept or finished not in turns or given.fits(turns[finished]):
+        return False
+    if run.is_strict and not set(restarts.unclaimed()).isdisjoint(restarts.reruns.finished_steps(agent)):
+        return True
+    calls = {number: _calls_with_arguments(restarts.events_of(agent, number)) for number in turns}
+    return bool(calls[finished]) and sum(calls[finished] <= each for each in calls.values()) >= _MAX_EQUAL_TURNS
+
+
+def endless_question(run: Run) -> str:
+    """Return a reason to roll back if the last answers to an open question have only made turns repeat their steps."""
+    calls, events = run.history.calls(), run.history.events()
+    answered = [each.target or each for each in calls if each.answer is not None]
+    for asked in (each.target or each for each in calls if each.is_open):
+        author, key = asked.event.author, _call_digest(asked.call)
+        equal = [each.event for each in answered if (each.event.author, _call_digest(each.call)) == (author, key)]
+        if len(equal) >= _MAX_EQUAL_TURNS and (callers := run.restarts.custom_callers(author)):
+            first = events.index(equal[-_MAX_EQUAL_TURNS])
+            later, turns = events[first:], custom_children(run.restarts.paths[author])
+            ends = sum(bool(each.actions.end_of_agent) and each.author in turns for each in later)
+            results = (each.response or {} for event in later for each in event.get_function_responses())
+            has_repeated = any(each.get("already_done") for each in results) or bool(_steps_in(later))
+            if ends >= _MAX_EQUAL_TURNS and has_repeated and _steps_in(later) <= _steps_in(events[:first]):
+                advice = SAME_ITEMS if run.is_strict else ADVICE
+                return f"{callers[-1]} started again, and {author} asks again after each answer: {advice}"
+    return ""
+
+
+def _steps_in(events: list[Event]) -> set[str]:
+    """Return the steps that turns under custom agents have requested."""
+    turns = (facts for each in events for facts in (each.custom_metadata or {}).get(FACTS, {}).values())
+    return {each for facts in turns for each in facts if each.startswith(STEP_NAME)}
+
+
+def _calls_with_arguments(events: list[Event]) -> set[str]:
+    calls = (call for each in events for call in each.get_function_calls())
+    return {_call_digest(each) for each in calls if each.args and each.name not in (CONFIRMATION, CREDENTIAL)}
+
+
+def _check_unfinished(run: Run, agent: BaseAgent, given: Input, parent: str) -> None:
+    """Note an assumption if ADK continues a turn that had another input. Its parent may mean the next item."""
+    name, recorded = agent.name, run.restarts.turns_of(agent.name)[0].get(0)
+    is_continued = name in run.progress.states and not (is_custom(agent) or hasattr(agent, "action"))
+    if is_continued and recorded and not (given.fits(recorded) or _is_declared(run, name)):
+        assume(run, f"{parent} started again, and {name} continued an unfinished turn with another input: {ADVICE}")
+
+
+async def _skip(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> None:
+    turns, is_unchecked = run.restarts.doubts.of[agent.name], _was_supplied(run, agent)
+    turns.is_assumed |= is_unchecked if turns.is_declared else run.restarts.reruns.has_steps(agent.name)
+    if is_unchecked:
+        run.restarts.reruns.skip_unchecked(agent.name)
+    await replay(run, agent.name, run.restarts.outputs_of(agent.name, number))
+    repeat_events(run, agent, ctx, number, is_finished=True)
+    run.restarts.pass_turns(agent.name, number)
+    run.progress.ends[agent.name] = max(run.progress.ends[agent.name] - number - 1, 0)
+
+
+def _rerun(run: Run, agent: BaseAgent, parent: str) -> None:
+    name = agent.name
+    run.restarts.reruns.begin(
+        name, parent, is_unfinished=name in run.progress.states, is_declared=_is_declared(run, name)
+    )
+
+
+def cancel_turn(run: Run, agent: str) -> None:
+    """Forget a turn that ends without an event."""
+    run.restarts.inputs.unrecorded.pop(agent, None)
+    run.restarts.reruns.cancel(agent)
+
+
+def _forget_ends(run: Run, agent: BaseAgent) -> None:
+    """Let an agent run. In a new turn, the agents below it run too."""
+    for each in [agent] if agent.name in run.progress.states else descendants([agent]):
+        if run.progress.ends[each.name] > 0:
+            del run.progress.ends[each.name]
+            run.ctx.end_of_agents.pop(each.name, None)
+
+
+async def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None:
+    """Clear what earlier turns have left in the state and in a built-in group. ADK resets only a `LoopAgent`'s."""
+    if not (run.ctx.is_resumable and run.restarts.custom_callers(agent.name)):
+        return
+    reruns, is_stage = run.restarts.reruns, hasattr(agent, "action")
+    around = reruns.around(custom_children(run.restarts.paths[agent.name]))
+    if not (is_custom(agent) or any(is_stage or reruns.is_judged(each) for each in around)):
+        end_replay(run, ctx.branch)  # The turn is new or unfinished.
+        finished = run.restarts.turns_of(agent.name)[1]
+        if agent.name in run.ctx.agent_states:
+            await restore(run, agent.name, run.restarts.outputs_of(agent.name, finished))
+            _continue_turn(run, agent, ctx, finished)
+    if not (is_custom(agent) or isinstance(agent, LlmAgent) or agent.name in run.ctx.agent_states):
+        for each in descendants(agent.sub_agents):
+            del run.progress.ends[each.name]
+            run.ctx.set_agent_state(each.name)
+    if isinstance(agent.parent_agent, ParallelAgent):  # pyright: ignore[reportDeprecated] - see the import
+        # The parent ends only if each child has this flag, which a custom or a skipped agent never sets.
+        run.ctx.end_of_agents[agent.name] = True
+
+
+def _continue_turn(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> None:
+    if agent.name in run.restarts.continued:
+        check_ends(run, [agent.name])
+        return
+    events = (each for each in run.restarts.events_of(agent.name, number) if not each.long_running_tool_ids)
+    final = (each for each in events if each.content and each.is_final_response())
+    run.restarts.continued[agent.name] = any(not each.actions.requested_tool_confirmations for each in final)
+    if _is_declared(run, agent.name):
+        repeat_events(run, agent, ctx, number, is_finished=False)
+    elif has_results(run, agent, ctx, number):  # Code that continues midway has already used them.
+        parent = run.restarts.custom_callers(agent.name)[-1]
+        assume(run, f"{parent} started again, and did not get the earlier results of {agent.name}'s turn: {ADVICE}")
+
+
+def check_ends(run: Run, agents: Iterable[str]) -> None:
+    """Note an assumption if a parent has left a continued turn before its end, as with a `break` at its answer.
+
+    Earlier runs have then left it too, so the turn may have been finished, and may stand for several items.
+    """
+    for name in agents if not run.history.questions() else ():
+        if run.restarts.continued.get(name) and name in run.progress.states:
+            problem = f"{name} may have repeated a finished turn: read its events to the end, without a break"
+            assume(run, f"{run.restarts.custom_callers(name)[-1]} started again, and {problem}")
+
+
+def _may_run_again(run: Run, agent: BaseAgent) -> bool:
+    """Earlier releases ran a finished agent again, and custom agents may rely on that. They had no stages."""
+    return not run.is_strict and not any(hasattr(each, "action") for each in descendants([agent]))
+
+
+def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting: bool) -> tuple[int | None, bool]:
+    """Return the turn's number, counted from the next one, and whether the input settles it.
+
+    `finished` stands for the unfinished turn or a new one.
+    """
+    name, restarts = agent.name, run.restarts
+    turns, is_on_the_way, is_kept = restarts.turns_of(name)[0], restarts.is_on_the_way(name), name in restarts.kept
+    equal = [number for number in range(finished + 1) if turns.get(number) == given.whole]
+    fitting = [number for number in range(finished + 1) if given.fits(turns.get(number))]
+    if _is_declared(run, name) and fitting:
+        is_ambiguous = len(fitting) > 1 or (len(turns) == 1 and restarts.reruns.has_steps(name))
+        is_unfinished = is_waiting or is_on_the_way or name in run.progress.states
+        is_checked = is_ambiguous and not is_unfinished and _was_supplied(run, agent)
+        return fitting[0], not (is_checked or restarts.reruns.is_interrupted(name))
+    if is_waiting and finished in equal:
+        return finished, len(equal) == 1
+    if equal:
+        number = equal[0]
+    elif is_kept or (_may_run_again(run, agent) and not is_on_the_way):
+        return finished, True
+    elif fitting or (is_on_the_way and len(turns) <= 1):
+        number = min(fitting, default=0)
+    else:  # With "rerun", the steps of the passed turns roll the saga back.
+        return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
+    # A rerun would continue an unfinished turn with another turn's input, so only a position is worth that check.
+    may_check = name not in run.progress.states or restarts.doubts.of[name].is_numbered
+    # Distinct inputs may only count the items. After a rerun, a later agent may read what that has written.
+    is_distinct = len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1
+    is_distinct = is_distinct and not (may_check and restarts.reruns.left)
+    is_planner = is_on_the_way and _only_plans(run, agent)
+    is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or is_planner)
+    return number, number == finished or (is_only and not (may_check and _was_supplied(run, agent)))
+
+
+def _only_plans(run: Run, agent: BaseAgent) -> bool:
+    """Return whether an agent has no tools, or has used none and added no step."""
+    if isinstance(agent, LlmAgent) and not (dict(agent)["tools"] or agent.sub_agents):
+        return True
+    callers = (each.owner for each in run.history.calls() if each.call.name != "exit_loop")
+    has_called = any(run.is_below(each, agent.name) for each in callers)
+    return not (has_called or run.restarts.reruns.has_steps(agent.name) or _was_supplied(run, agent))
+
+
+def has_plugins(run: Run) -> bool:
+    return len(run.ctx.plugin_manager.plugins) > 1  # One is the sequence's own.
+
+
+def _builds_input(agent: BaseAgent) -> bool:
+    return is_custom(agent) or callable(getattr(agent, "instruction", None))
+
+
+def _was_supplied(run: Run, agent: BaseAgent) -> bool:
+    """Return whether code has given a recorded turn something that its input does not show. Logging gives nothing."""
+    return agent.name in run.restarts.supplied or any(map(_builds_input, descendants([agent])))
+
+
+async def reuse_step(
+    run: Run, request: Request, again: Callable[[], Message] | None = None, *, may_be_due: bool = True
+) -> Result | None:
+    """Return the result of a finished turn's step, if a rerun makes the same repeatable request.
+
+    `again` builds a stage's request once more. For `may_be_due`, see `Reruns.reuse`.
+    """
+    reruns, turns = run.restarts.reruns, open_turns(run)
+    if not (request.repeatable and (name := run.steps.find_equal(request, reruns.reusable(turns)))):
+        return None
+    if again and run.steps.differences(request, name, again):
+        return None
+    if request.call.startswith("t") and not request.delegated and run.steps.step_of(request):
+        return None  # ADK replays an interrupted call.
+    if reason := reruns.reuse(turns, name, may_be_due=may_be_due):
+        await run.fail(reason)
+        raise AmendsError(reason)
+    return await run.steps.reuse(request, name)
+
+
+def note_replay(run: Run, request: Request) -> None:
+    """Note an assumption if a custom agent inside an `AgentTool` gets an earlier run's result for a request."""
+    has_effect = request.repeatable and not request.action.options.get("read_only")
+    if request.delegated and has_effect and not run.is_strict and run.steps.step_of(request) in run.steps.inherited:
+        inside = (each for each in run.turns.values() if not each.ended and run.delegate_of(each.context.session))
+        for agent in (each.agent for each in inside if is_custom(each.agent) and each.agent.find_agent(request.agent)):
+            assume(run, f"{agent.name} started again, and {request.agent} {MAY_BE_DUE}")
+
+
+def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
+    """Add the facts of a turn's first prompt, and of a model's calls or else its text."""
+    if response.partial or run.is_decided:
+        return
+    name, reruns, turns = turn.agent.name, run.restarts.reruns, open_turns(run)
+    parts = (response.content.parts or []) if response.content else []
+    prompt = _prompt(run, turn.agent, turn.request, turn.prompt) if turn.request and turn.prompt else []
+    turn.prompt = None
+    calls = [_call_digest(each) for part in parts if (each := part.function_call)]
+    text = "".join(part.text for part in parts if part.text and not part.thought)
+    reruns.add(turns, *(fact(CODE, name, each) for each in prompt))
+    reruns.add(turns, *(fact(MODEL, name, each) for each in calls or [text]))
+    acts = any(hasattr(each, "action") for each in getattr(turn.agent, "tools", None) or ())
+    acts = acts or (name in turns and reruns.has_steps(name))
+    if calls or (acts and not getattr(turn.agent, "output_key", None)):  # Its steps are its choice.
+        return
+    if delegate := run.delegate_of(turn.context.session):  # A crash has lost its earlier answer.
+        reruns.chose_again = name if run.restarts.skipped_by(delegate.call) else reruns.chose_again
+    elif turns or not run.ctx.is_resumable:
+        has_asked = any(each.is_question and each.owner == name for each in run.history.calls())
+        if not has_asked or any(map(reruns.is_judged, reruns.around(turns))):  # It may only have said that it waits.
+            reruns.note_answer(turns, name, text)
+
+
+def response_digest(content: types.Content | None) -> str:
+    """Identify the texts and calls of a model's response. ADK adds the calls' ids later."""
+    parts = (content.parts or []) if content else []
+    return value_digest([_call_digest(each.function_call) if each.function_call else each.text for each in parts])
+
+
+def note_arguments(run: Run, turn: Turn, request: Request) -> None:
+    """Add the fact of a tool's arguments, which a callback has changed."""
+    turn.is_supplied = True
+    run.restarts.reruns.add(open_turns(run), fact(CODE, turn.agent.name, value_digest(request.final)))
+
+
+def _call_digest(call: types.FunctionCall) -> str:
+    return value_digest([call.name, call.args or {}])
+
+
+class RecordedTool(BaseTool):
+    """Stands in for a tool that would ask the user again, and returns the recorded results by the calls' digests."""
+
+    def __init__(self, name: str, results: dict[str, Any]) -> None:
+        super().__init__(name=name, description="")
+        self._results = results
+
+    async def run_async(self, *, args: dict[str, Any], tool_context: Context) -> Any:
+        return self._results[_call_digest(types.FunctionCall(name=self.name, args=written(args, tool_context)))]
+
+
+def reuse_answers(run: Run, turn: Turn, response: LlmResponse) -> None:
+    """Answer the repeated questions of a rerun on the way to an unfinished sub-agent. Each pause would repeat them."""
+    if response.partial or turn.request is None or not run.restarts.reruns.around(open_turns(run)):
+        return
+    parts = (response.content.parts or []) if response.content else []
+    calls, tools = [part.function_call for part in parts if part.function_call], turn.request.tools_dict
+    for tool in {each.name or "" for each in calls if not hasattr(tools.get(each.name or ""), "action")}:
+        if found := _answers(run, turn.agent.name, [_call_digest(each) for each in calls if each.name == tool]):
+            tools[tool] = RecordedTool(tool, found)
+
+
+def replayed_answer(run: Run, context: Context) -> dict[str, Any] | None:
+    """Return the result of a `RecordedTool`'s interrupted call. ADK replays it with the long-running tool."""
+    event = call_event(context)
+    if event is None or context.function_call_id in (event.long_running_tool_ids or ()):
+        return None
+    keys = [_call_digest(each) for each in event.get_function_calls() if each.id == context.function_call_id]
+    return _answers(run, context.agent_name, keys).get(keys[0])
+
+
+def _answers(run: Run, agent: str, keys: list[str]) -> dict[str, Any]:
+    """Return the recorded result of each of these calls by its digest, or nothing unless all repeat a question."""
+    reruns, turns, found = run.restarts.reruns, open_turns(run), dict[str, Any]()
+    rerun = reruns.repeating(turns, fact(MODEL, agent, keys[0]))
+    if rerun is None or not any(map(run.restarts.is_on_the_way, turns[: turns.index(rerun.agent) + 1])):
+        return {}
+    asked = [each.target or each for each in run.history.calls() if each.answer is not None and not each.is_unused]
+    results = {each.id: each.response for event in run.history.events() for each in event.get_function_responses()}
+    for number, each in enumerate(asked):
+        key = _call_digest(each.call)
+        if each.event.author == agent and key in keys and key not in found and number not in rerun.answered:
+            found[key] = results.get(each.call.id)
+            rerun.answered.add(number)
+    if found.keys() != set(keys):
+        return {}
+    reruns.note_reuse(rerun)
+    return found
+
+
+def note_results(run: Run, event: Event) -> None:
+    """Add the facts of the results that plain and read-only tools have given a model.
+
+    An interim result is no fact. It may hold a new ticket each time, or be lost if the caller stops at the question.
+    """
+    asked = {*event.actions.requested_tool_confirmations, *event.actions.requested_auth_configs}
+    reruns, responses = run.restarts.reruns, event.get_function_responses()
+    turns = custom_children(run.restarts.paths[event.author]) if event.author in run.restarts.paths else open_turns(run)
+    for each in responses:
+        if (event.author, each.id) in reruns.plain_calls and each.id not in asked and turns:
+            reruns.add(turns, fact(CODE, event.author, value_digest([each.name, each.response])))
+    reruns.plain_calls -= {(event.author, each.id) for each in responses}
+
+
+def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) -> list[str]:
+    """Return the texts of a request that code has built: the instruction, and what the callbacks have added."""
+    old, new = Counter(before), Counter(texts_in(request))
+    added = list(new - old)
+    for text in sorted(old - new, key=len, reverse=True):  # A callback has extended or removed it.
+        added = [each.removeprefix(text) if each.startswith(text) else each.removesuffix(text) for each in added]
+    # A template counts only for a parent's state. Other keys may hold what the agent's earlier turns have written.
+    instruction = getattr(agent, "instruction", "")
+    is_built = callable(instruction) or agent.before_agent_callback or has_plugins(run)
+    is_built = is_built or any(f"{{{key}" in str(instruction) for key in run.restarts.inputs.earlier_keys())
+    return [each.strip() for each in (*before[: bool(is_built)], *added)]
+
+
+def texts_in(request: LlmRequest) -> list[str]:
+    """Return the system instruction, and then the other texts."""
+    system: object = getattr(request.config, "system_instruction", None)
+    contents = [*request.contents, *([system] if isinstance(system, types.Content) else [])]
+    texts = [part.text for each in contents for part in each.parts or [] if part.text]
+    return [system if isinstance(system, str) else "", *texts]

@@ -1,0 +1,117 @@
+"""Decides what a saga may claim after restarted code has had a turn's work taken for a finished turn's.
+
+A loop that continues midway with an equal item leaves the same record as one that starts from the top, and that work
+was then due again. Only `resume="rerun"` tells them apart, so without it the commit is at best unproven. Nothing here
+decides which turn runs.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from amends.adk._restarts.reruns import ADVICE, MAY_BE_DUE, SAME_ITEMS
+from amends.adk._restarts.turn_inputs import Digests, Input
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from amends.adk._restarts.reruns import Reruns
+
+_SAME_REQUEST = "make request= return the same request again, and leave generated values to a default_factory"
+_OWN_KEY = (
+    "give each agent a key of its own without the temp: prefix, "
+    "or yield an agent_state after each turn and continue from it"
+)
+_SHOW_ITEM = (
+    "write each item to the state before its turn, or yield an agent_state after each turn and continue from it"
+)
+
+
+@dataclass(slots=True)
+class Turns:
+    """What this run has seen of one sub-agent."""
+
+    parent: str = ""
+    inputs: list[Digests] = field(default_factory=list[Digests])
+    recorded_count: int = 0
+    matched: int = 0
+    """The number of the recorded turn that the latest known input fits."""
+    is_declared: bool = False
+    """Whether `resume="rerun"` says that the parent starts from the top."""
+    is_assumed: bool = False
+    """Whether a turn's work did not run, because a finished turn may have done it. If declared: a hidden item's."""
+    is_from_top: bool = False
+    """Whether the first input fits the first recorded turn."""
+    is_alike: bool = False
+    """Whether an input fits two turns, or comes out of order."""
+    is_numbered: bool = False
+    """Whether two inputs differ only in a position, which starts again in a shortened list."""
+    is_counted: bool = False
+    """Whether only an earlier run's state, such as a counter, has identified the unfinished turn."""
+    has_diverged: bool = False
+    """Whether the parent has returned without repeating what it had written."""
+    is_varying: bool = False
+    """Whether a stage's request differs on each call. It may hold an id, or take its item from a queue."""
+
+    def add(self, given: Input, recorded: list[Digests], *, is_kept: bool) -> None:
+        """Note the input of a turn that starts."""
+        fitting = [number for number, each in enumerate(recorded) if given.fits(each)]
+        self.is_from_top |= not self.inputs and 0 in fitting
+        self.is_alike |= len(fitting) > 1 or given.given in self.inputs or (is_kept and 0 in fitting)
+        self.is_alike |= any(number < self.matched for number in fitting)
+        others = [each for each in (*recorded, *self.inputs) if not given.fits(each)]
+        self.is_numbered |= any(map(given.fits_without_positions, others))
+        self.matched, self.recorded_count = min(fitting, default=self.matched), len(recorded)
+        self.inputs.append(given.given)
+
+
+class Doubts:
+    """The `Turns` of each sub-agent of a custom agent, since an agent above it last yielded an `agent_state`."""
+
+    def __init__(self, reruns: Reruns) -> None:
+        self.of: defaultdict[str, Turns] = defaultdict(Turns)
+        self.lost_outputs: set[tuple[str, str]] = set()
+        """Each agent and state key whose value from an earlier run was missing when code could read it."""
+        self.overwritten: dict[str, tuple[str, str | None]] = {}
+        """The agent and the branch of each key that shows a turn's value although other code has changed it since."""
+        self._reruns = reruns
+
+    def leave(self, parent: str, *, has_repeated_state: bool) -> None:
+        """Note that a custom agent has returned with no question open."""
+        for name, each in self.of.items():
+            if each.parent != parent or not each.is_from_top:
+                continue
+            if each.is_declared:
+                each.has_diverged = len(each.inputs) < each.recorded_count and self._reruns.has_steps(name)
+            else:
+                each.has_diverged = not has_repeated_state
+
+    def problems(self) -> Iterator[tuple[str, bool]]:
+        """Yield each doubt with its fix, and whether it rolls the saga back. Otherwise the commit is unproven."""
+        yield from ((problem, False) for problem in self._lost_results())
+        for name, each in self.of.items():
+            start, is_unclear = f"{each.parent} started again, and {name}", each.is_alike or each.is_numbered
+            if each.is_varying:
+                yield f"{start} built another request than in its earlier turn: {_SAME_REQUEST}", each.is_alike
+            if name in self._reruns.reordered and is_unclear:
+                yield f"{start} repeats the work of a turn that was skipped as finished: {SAME_ITEMS}", True
+            if each.is_counted and name in self._reruns.equal_work:
+                yield f"{start} ran an earlier turn's request again: {ADVICE}", False
+            if each.is_declared and each.has_diverged:
+                yield f"{start} took fewer turns than before: {SAME_ITEMS}", True
+            elif each.is_declared:
+                if each.is_assumed and is_unclear and self._loop_has_steps(each.parent):
+                    yield f"{start} skipped a turn whose item only code knows: {_SHOW_ITEM}", False
+            elif each.is_assumed or name in self._reruns.reused:
+                is_likely = name in self._reruns.equal_work and (is_unclear or each.has_diverged)
+                yield f"{start} {MAY_BE_DUE}", is_likely
+
+    def _lost_results(self) -> Iterator[str]:
+        for name, key in sorted(self.lost_outputs):
+            yield f"code started again, and the state key {key!r} lacks the value that {name} wrote: {_OWN_KEY}"
+
+    def _loop_has_steps(self, parent: str) -> bool:
+        looped = (name for name, each in self.of.items() if each.parent == parent and len(each.inputs) > 1)
+        return any(map(self._reruns.has_steps, looped))

@@ -1,0 +1,422 @@
+"""Finds the steps of earlier runs that restarted code has skipped.
+
+A resume restarts each unfinished custom agent and tool, and the `before_agent_callback` of any unfinished agent. That
+code claims an earlier step if it requests it, keeps it, runs the sub-agent's turn that added it, or continues from a
+later point of its record. It may skip a step because the step is done, or because it now chooses another.
+`resume="rerun"` rolls back in both cases. `resume=True` rolls back if the code has visibly left its recorded path, and
+otherwise commits as unproven.
+
+The skipped steps are judged before the session records that their code has finished, so that no crash can hide them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
+
+from amends.adk._records.history import (
+    ASSUMED,
+    DROPPED,
+    INPUTS,
+    LOOP_EXIT,
+    OWN_STEPS,
+    PATH,
+    RECEIVED,
+    REPEATED,
+    STEP,
+    SUPPLIED,
+    TEMPORARY,
+    UNCLAIMED,
+    ancestors,
+    descendants,
+    is_under_call,
+    text_of,
+    writes,
+)
+from amends.adk._records.steps import call_digest, call_of
+from amends.adk._restarts.ambiguous_turns import Doubts
+from amends.adk._restarts.reruns import Reruns
+from amends.adk._restarts.turn_inputs import Digests, Inputs, changes_in
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.events import Event
+
+Path = tuple[tuple[str, bool], ...]
+"""The agents that lead to an agent, outermost first and ending with it. Each has its name and whether it is custom."""
+
+_UNSTORED = object()
+"""Stands for the value of a `temp:` key, which no session stores."""
+_NO_TURN = -1
+_AGENT_STATE, _SESSION_STATE = -1, -2
+"""Points in a custom agent's record, beside the numbers of its sub-agents' turns: its latest write of each kind."""
+
+
+class _Choice(NamedTuple):
+    by: str
+    """An agent or a tool call, or "" for other code."""
+    child: str = ""
+    """The sub-agent that it ran, or "" for a step of its own."""
+    turn: int = 0
+    """How often the sub-agent had ended before. `_NO_TURN` if a resume does not repeat that turn."""
+
+
+@dataclass(slots=True)
+class _Earlier:
+    """A step of an earlier run."""
+
+    position: int
+    """The number of the event that recorded it."""
+    path: Path
+    choices: set[_Choice]
+    """The choices that led to the step, and that this run has not made again."""
+
+
+def is_custom(agent: BaseAgent) -> bool:
+    """Return whether the user's code decides which sub-agents run."""
+    is_built_in = type(agent).__module__.startswith(("google.adk.", "amends.adk."))
+    return not is_built_in and not isinstance(agent, LlmAgent | ParallelAgent)  # pyright: ignore[reportDeprecated] - see the import
+
+
+def path_of(agent: BaseAgent) -> Path:
+    return tuple((each.name, is_custom(each)) for each in reversed([agent, *ancestors(agent)]))
+
+
+class Restarts:
+    """The steps and the sub-agents' turns of earlier runs, and what this run has repeated of them.
+
+    Attributes:
+        paths: By agent. An agent outside `sub_agents` is added when it runs, or from its events.
+        received: The steps whose result has reached the user's code in an earlier run.
+        is_strict: See `Run.is_strict`.
+        kept: The sub-agents that this run has claimed with `keep`.
+        loaded: The ids of the events of earlier runs.
+        supplied: The agents that had a `SUPPLIED` event in an earlier run, or have such an agent below them.
+        assumptions: Why a commit would be unproven, and whether an event has recorded each.
+        sent: The events of stages under custom agents that this run has not matched with a turn or a request.
+    """
+
+    def __init__(self) -> None:
+        self.paths: dict[str, Path] = {}
+        self.received: set[str] = set()
+        self.is_strict = False
+        self.kept: set[str] = set()
+        self.loaded: set[str] = set()
+        self.supplied: set[str] = set()
+        self.sent: list[Event] = []
+        self.inputs = Inputs()
+        self.reruns = Reruns()
+        self.doubts = Doubts(self.reruns)
+        self.assumptions: dict[str, bool] = {}
+        self._known: dict[tuple[str, int], list[str]] = {}
+        """The steps that a custom agent knew at a point in its record, by that agent or by the sub-agent."""
+        self._dropped: dict[str, list[str]] = {}
+        """The steps that each custom agent had skipped when it last returned."""
+        self._steps: list[str] = []
+        self._earlier: dict[str, _Earlier] = {}
+        self._ends: Counter[str] = Counter()
+        self._unfinished: dict[str, int] = {}
+        """The number of the first event of each built-in agent's unfinished turn."""
+        self._to_continue: set[str] = set()
+        """The built-in agents that ADK has not ended, and that this run has not reached."""
+        self._turns: dict[str, dict[int, Digests]] = {}
+        """The input of each recorded turn, by agent and number."""
+        self._staged: dict[str, dict[int, list[Event]]] = {}
+        """The events of the stages in each recorded turn, by agent and number."""
+        self.events: dict[str, dict[int, list[Event]]] = {}
+        """The events of each recorded turn, by agent and number."""
+        self.past_events: dict[str, list[Event]] = {}
+        """For each agent that is starting, the copies of earlier events that its parent gets first."""
+        self.continued: dict[str, bool] = {}
+        """The agents whose unfinished turn this run has reached, and whether that turn already had a final response."""
+        self._outputs: dict[str, dict[int, dict[str, Any]]] = {}
+        """The state changes in each recorded turn, by agent and number."""
+        self._entries: Counter[str] = Counter()
+        self._requested: list[tuple[_Choice, str]] = []
+
+    def load(
+        self,
+        sequence: BaseAgent,
+        events: Sequence[Event],
+        steps: list[str],
+        effects: list[str],
+        agents: list[BaseAgent],
+    ) -> None:
+        """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
+        self._steps, outer = steps, len(path_of(sequence)) - 1
+        self.paths = {each.name: path_of(each)[outer:] for each in (sequence, *descendants(agents))}
+        self.loaded = {each.id for each in events}
+        callers: dict[str | None, Path] = {}
+        for position, event in enumerate(events):
+            metadata = event.custom_metadata or {}
+            self._dropped |= metadata.get(DROPPED, {})
+            self.assumptions |= dict.fromkeys(metadata.get(ASSUMED, ()), True)
+            recorded: Path = tuple((name, custom) for name, custom in metadata.get(PATH, ()))
+            self.paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)} | self.paths
+            own = recorded or self.paths.get(event.author)
+            # The events of a tool's node record no path. Its steps belong to the turn of the model that called it.
+            if not (path := own or next((each for call, each in callers.items() if is_under_call(event, call)), ())):
+                continue
+            callers |= dict.fromkeys((each.id for each in event.get_function_calls()), path)
+            calls = {call_digest(event.id, each.id) for each in event.get_function_calls()}
+            added = [name for name in effects if name == metadata.get(STEP) or (calls and call_of(name) in calls)]
+            listed: dict[str, str] = event.actions.state_delta.get(OWN_STEPS, {})
+            self.received.update(metadata.get(RECEIVED, ()), listed)
+            for name, owner in (dict.fromkeys(added, "") | listed | metadata.get(RECEIVED, {})).items():
+                if name in effects:
+                    self._add(name, position, self.paths.get(owner, path), owner, is_finished=RECEIVED not in metadata)
+            if own and RECEIVED not in metadata:
+                self._track(event, position, path)
+                self.close(event)
+
+    def add_unlisted(self, names: Iterable[str]) -> None:
+        """Add steps that an earlier release left without a record of the code that requested them."""
+        for name in names:
+            self._earlier.setdefault(name, _Earlier(0, (), {_Choice("")}))
+
+    def _add(self, name: str, position: int, path: Path, owner: str, *, is_finished: bool) -> None:
+        own = {_Choice(owner)} if owner or not is_finished else set[_Choice]()
+        choices = {_Choice(by, child, self._ends[child]) for by, child in _pairs(path)}
+        found = self._earlier.setdefault(name, _Earlier(position, path, choices | own))
+        if not own:  # The tool or the callback that requested the step has returned.
+            found.choices = {each for each in found.choices if each.child}
+
+    def _track(self, event: Event, position: int, path: Path) -> None:
+        """Count an event of an earlier run in the turns of the agents that lead to its author."""
+        author, actions = event.author, event.actions
+        self._load_turns(event, path)
+        self.reruns.load(event)
+        for name in (name for name, custom in path if custom and changes_in(event)):
+            self._known[name, _SESSION_STATE] = self._known_at(event, name)
+        if dict(path).get(author):
+            self.inputs.load(event)
+        elif author in dict(path):
+            self._unfinished.setdefault(author, position)
+            self._to_continue.add(author)
+        self._to_continue -= {author} if actions.end_of_agent else set()
+        is_last = STEP in (event.custom_metadata or {}) or (text_of(event) and not event.get_function_calls())
+        if actions.end_of_agent or is_last:
+            self._unfinished.pop(author, None)
+        if REPEATED in (event.custom_metadata or {}):
+            self._turns.get(author, {}).pop(self._ends[author], None)
+            self._staged.get(author, {}).pop(self._ends[author], None)
+            self._outputs.get(author, {}).pop(self._ends[author], None)
+            self.events.get(author, {}).pop(self._ends[author], None)
+        else:
+            self._ends[author] += bool(actions.end_of_agent)
+        if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
+            below = {name for name, each in self.paths.items() if name != author and author in dict(each)}
+            self._to_continue -= below
+            self._known = {key: each for key, each in self._known.items() if key[0] not in below}
+            if dict(path).get(author):
+                self._known[author, _AGENT_STATE] = self._known_at(event, author)
+            parents = {author, *below}
+            self.sent = [each for each in self.sent if parents.isdisjoint(self.custom_callers(each.author)[-1:])]
+            for name in below:
+                del self._ends[name]
+                self._unfinished.pop(name, None)
+                self._turns.pop(name, None)
+                self._staged.pop(name, None)
+                self._outputs.pop(name, None)
+                self.events.pop(name, None)
+                self.reruns.forget(name)
+            for each in self._earlier.values():
+                each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
+
+    def _load_turns(self, event: Event, path: Path) -> None:
+        """Read what an event says about the inputs, the stages and the outputs of the turns around it."""
+        metadata = event.custom_metadata or {}
+        for name, digests in metadata.get(INPUTS, {}).items():
+            if (number := self._ends[name]) not in self._turns.setdefault(name, {}):
+                self._turns[name][number] = digests
+                self._known[name, number] = self._known_at(event, self._next_turn(name).by)
+        if STEP in metadata and (children := custom_children(path)):
+            self.sent.append(event)
+            for name in children:
+                self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
+        changes = {
+            key: each for key, each in event.actions.state_delta.items() if key != OWN_STEPS and writes(event, key)
+        }
+        changes = {key: _UNSTORED for key in metadata.get(TEMPORARY, ()) if key != LOOP_EXIT} | changes
+        for name in filter(self._turns.get, custom_children(path)):  # An `after_agent_callback` writes after the end.
+            self._outputs.setdefault(name, {}).setdefault(max(self._turns[name]), {}).update(changes)
+            self.events.setdefault(name, {}).setdefault(max(self._turns[name]), []).append(event)
+        if SUPPLIED in metadata:
+            self.supplied.update(dict(path))
+
+    def _known_at(self, event: Event, agent: str) -> list[str]:
+        unclaimed = (event.custom_metadata or {}).get(UNCLAIMED, ())
+        return [name for name, each in self._earlier.items() if agent in dict(each.path) and name not in unclaimed]
+
+    def continue_at(self, agent: str, point: int = _AGENT_STATE) -> None:
+        """Claim the steps before a sub-agent's recorded turn, or before a custom agent's latest write."""
+        outer = self.custom_callers(agent)[: -1 if point >= 0 else None]
+        for name in self._known.get((agent, point), ()):
+            self._earlier[name].choices = {each for each in self._earlier[name].choices if each.by in outer}
+
+    def rejoin(self, agent: str) -> None:
+        """Note that a custom agent has reached the point where it stopped.
+
+        If it has made no other choice on its way, its state still describes the steps that came before that state.
+        """
+        has_new_step = any(each.by == agent and step not in self._steps for each, step in self._requested)
+        if not (self.is_strict or has_new_step or self.inputs.has_overwritten(agent)):
+            self.continue_at(agent, _SESSION_STATE)
+
+    def unclaimed(self) -> list[str]:
+        return [name for name, each in self._earlier.items() if each.choices]
+
+    def close(self, event: Event | None) -> tuple[list[str], str]:
+        """Settle the choices that no resume repeats after this event. None stands for the commit.
+
+        Returns:
+            The steps that those choices have skipped, and a reason if one of them belongs to an unfinished sub-agent.
+        """
+
+        def is_closed(choice: _Choice, step: _Earlier) -> bool:
+            if event is None:
+                return True
+            path = dict(self.paths.get(choice.by, step.path))
+            if event.actions.end_of_agent or event.author not in path:
+                return event.author in path
+            return event.actions.agent_state is not None and event.author != choice.by and not path[event.author]
+
+        skipped, reason = list[str](), ""
+        for name, step in self._earlier.items():
+            closed = {each for each in step.choices if is_closed(each, step)}
+            step.choices -= closed
+            skipped += [name] if closed else []
+            for by, child, turn in sorted(closed):
+                if child in self._unfinished and turn == self._ends[child]:
+                    reason = f"{by} started again and left {child} unfinished"
+        return skipped, reason and f"{reason}. It skipped: {', '.join(skipped)}"
+
+    def custom_callers(self, agent: str) -> list[str]:
+        """Return the custom agents that lead to an agent, outermost first."""
+        return [name for name, custom in self.paths.get(agent, ())[:-1] if custom]
+
+    def is_on_the_way(self, agent: str) -> bool:
+        """Return whether an agent's parent has yet to reach another sub-agent that it left unfinished."""
+        by, paths = self._next_turn(agent).by, (dict(self.paths[name]) for name in self._to_continue)
+        return any(by in path and agent not in path for path in paths)
+
+    def turns_of(self, agent: str) -> tuple[dict[int, Digests], int]:
+        """Return the inputs of an agent's recorded turns, and how many finished ones this run has not reached.
+
+        The turns are numbered from the next one, so those that this run has passed are negative.
+        """
+        entries = self._entries[agent]
+        turns = {number - entries: each for number, each in self._turns.get(agent, {}).items()}
+        return turns, self._ends[agent] - entries
+
+    def inputs_of(self, agent: str) -> list[Digests]:
+        """Return the inputs of an agent's recorded turns, without that of an interrupted rerun."""
+        last = self._ends[agent] if agent in self.reruns.interrupted else None
+        return [each for number, each in self._turns.get(agent, {}).items() if number != last]
+
+    def stages_in(self, agent: str, number: int) -> list[Event]:
+        """Return the events of the stages in a recorded turn, numbered as in `turns_of`."""
+        return self._staged.get(agent, {}).get(number + self._entries[agent], [])
+
+    def outputs_of(self, agent: str, number: int) -> dict[str, Any]:
+        """Return the state changes of a recorded turn, numbered as in `turns_of`."""
+        return self._outputs.get(agent, {}).get(number + self._entries[agent], {})
+
+    def events_of(self, agent: str, number: int) -> list[Event]:
+        """Return the events of a recorded turn, numbered as in `turns_of`."""
+        return self.events.get(agent, {}).get(number + self._entries[agent], [])
+
+    def take_turn(self, agent: str, number: int) -> None:
+        """Remove a recorded turn, so that no later one matches it."""
+        taken = {each.id for each in self.stages_in(agent, number)}
+        self.sent = [each for each in self.sent if each.id not in taken]
+        del self._turns[agent][number + self._entries[agent]]
+
+    def pass_turns(self, agent: str, count: int) -> None:
+        """Leave finished turns unclaimed."""
+        self._entries[agent] = max(self._entries[agent], min(self._entries[agent] + count, self._ends[agent]))
+
+    def _next_turn(self, agent: str) -> _Choice:
+        by = next((by for by, child in _pairs(self.paths[agent]) if child == agent), "")
+        return _Choice(by, agent, self._entries[agent])
+
+    def enter(self, agent: str) -> str:
+        """Note that an agent starts. Return a reason if its parent comes back to it from another branch."""
+        choice = self._next_turn(agent)
+        self._entries[agent] += 1
+        if agent in self._to_continue and not self._ends[agent]:
+            self.rejoin(choice.by)
+        if choice.turn >= self._ends[agent]:
+            self._to_continue.discard(agent)
+        for each in self._earlier.values():
+            each.choices.discard(choice)
+        began = [position for name, position in self._unfinished.items() if agent in dict(self.paths[name])]
+        if not (began and choice.by and choice.turn == self._ends[agent]):
+            return ""
+
+        def is_later(step: str) -> bool:
+            return step not in self._earlier or self._earlier[step].position > min(began)
+
+        return self._detour(choice, is_later)
+
+    def request(self, name: str, path: Path, owner: str) -> str:
+        """Note a step that `owner` requests. Return a reason if code comes back to it from another branch."""
+        self.keep(name)
+        choices = [_Choice(by, child) for by, child in _pairs(path)] + [_Choice(owner)] * bool(owner)
+        reason = ""
+        for each in choices if name in self._steps[-1:] and name not in self._earlier else ():  # It was interrupted.
+            self.rejoin(each.by)
+        if name in self._steps:
+            before = self._steps[: self._steps.index(name) + 1]
+            reason = next(filter(None, (self._detour(each, lambda step: step not in before) for each in choices)), "")
+        elif not dict(self.paths.get(owner, ())).get(owner, True) and owner in self._unfinished:
+            reason = self._reason(owner)  # The agent of this `before_agent_callback` is about to continue.
+        self._requested += [(each, name) for each in choices]
+        return reason
+
+    def keep(self, name: str) -> None:
+        if name in self._earlier:
+            self._earlier[name].choices.clear()
+
+    def steps_of(self, agent: str) -> list[str]:
+        """Return the steps of an agent and those below it, without the ones that they have skipped themselves."""
+        dropped = {name for names in self._dropped.values() for name in names}
+        return [name for name, each in self._earlier.items() if agent in dict(each.path) and name not in dropped]
+
+    def leave(self, agent: str) -> list[str] | None:
+        """Note that a custom agent has returned. Return its skipped steps, or None if they are already recorded."""
+        before, self._dropped[agent] = self._dropped.get(agent, []), self.skipped_by(agent)
+        return None if before == self._dropped[agent] else self._dropped[agent]
+
+    def skipped_by(self, by: str) -> list[str]:
+        return [name for name, each in self._earlier.items() if any(one.by == by for one in each.choices)]
+
+    def _detour(self, choice: _Choice, is_later: Callable[[str], bool]) -> str:
+        """Return a reason if code has skipped a step and requested a later one before it returned to this choice."""
+        others = (
+            step
+            for each, step in self._requested
+            if each.by == choice.by and (each.child != choice.child or not each.child)
+        )
+        return self._reason(choice.by, is_later) if any(map(is_later, others)) else ""
+
+    def _reason(self, by: str, is_later: Callable[[str], bool] = lambda _: False) -> str:
+        steps, who = [name for name in self.skipped_by(by) if not is_later(name)], by if by in self.paths else "a tool"
+        return f"{who} started again and took another branch. It skipped: {', '.join(steps)}" if steps else ""
+
+
+def custom_children(path: Path) -> list[str]:
+    """Return the agents on a path that a custom agent has run."""
+    return [child for _, child in _pairs(path)]
+
+
+def _pairs(path: Path) -> list[tuple[str, str]]:
+    """Return each custom agent on a path, with the sub-agent that it ran."""
+    return [(parent, child) for (parent, custom), (child, _) in pairwise(path) if custom]
