@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from google.adk.errors import StaleSessionError
+from google.adk.events import Event, EventActions
 
 from amends._client.effect import describe
 from amends.adk._payloads.json_values import secrets_in
-from amends.adk._records.history import REMARKS, STATE_KEYS, text_of
-from amends.adk._records.steps import call_digest
-from amends.adk._repairs.resume import Progress
+from amends.adk._records.history import REMARKS, STATE_KEYS, History, Progress, text_of
+from amends.adk._records.steps import Steps, call_digest
 from amends.adk._restarts.skipped_steps import Restarts
 from amends.errors import AmendsError, CoordinatorUnavailableError, DriverReplacedError
 
@@ -24,15 +24,12 @@ if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
-    from google.adk.events import Event, EventActions
     from google.adk.models.llm_request import LlmRequest
-    from google.adk.sessions import Session
+    from google.adk.sessions import BaseSessionService, Session
 
     from amends._client.client import SagaClient
     from amends._client.open_saga import OpenSaga
     from amends.adk._caller_state.snapshot import Given
-    from amends.adk._records.history import History
-    from amends.adk._records.steps import Steps
 
 
 _SHORTEST_SECRET = 3  # Shorter texts occur in any sentence.
@@ -299,3 +296,18 @@ def identify(context: Context) -> str:
     if event := call_event(context):
         return call_digest(event.id, context.function_call_id)
     return call_digest(context.node_path, context.function_call_id)  # The tool is a workflow's node.
+
+
+def new_event(ctx: InvocationContext, actions: EventActions | None = None, **fields: Any) -> Event:
+    author, actions = cast("BaseAgent", ctx.agent).name, actions or EventActions()
+    return Event(invocation_id=ctx.invocation_id, author=author, branch=ctx.branch, actions=actions, **fields)
+
+
+async def append_event(service: BaseSessionService, session: Session, event: Event) -> None:
+    """Finish the write even if the caller is cancelled. A session that misses its own commit is stale for good."""
+    write = asyncio.create_task(service.append_event(session, event), name="amends-adk-append")
+    try:
+        await asyncio.shield(write)
+    except asyncio.CancelledError:
+        await asyncio.gather(write, return_exceptions=True)
+        raise

@@ -26,7 +26,6 @@ from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
 from amends.adk._actions.stage import SagaStage
-from amends.adk._caller_state.assignments import watch_assignments
 from amends.adk._caller_state.snapshot import Given, running_node
 from amends.adk._callers.agent_tool import OuterCall, result_for_schema, written_in_tool
 from amends.adk._callers.restarted_nodes import forgotten_sagas
@@ -37,23 +36,14 @@ from amends.adk._callers.saga_results import (
     outcome_state,
     results_in,
     show_results,
-    watch_nodes,
+    watch_node,
 )
 from amends.adk._callers.saga_selection import Place, on_call_branch, tool_above
-from amends.adk._internals import serialize_appends
-from amends.adk._metadata import keep_metadata
+from amends.adk._internals import NodeAgent, keep_metadata, patch_run_node, patch_state, serialize_appends
 from amends.adk._payloads.arguments import InvalidInputError, problems_in
 from amends.adk._pipeline.deploys import changed_layout, layout_of
 from amends.adk._pipeline.inherited_steps import check_guess, fail_unless_rejected, keep_finished
-from amends.adk._pipeline.sub_agents import (
-    asking,
-    earlier_abort,
-    in_order,
-    is_waiting,
-    new_event,
-    note_assignment,
-    run_agents,
-)
+from amends.adk._pipeline.sub_agents import asking, earlier_abort, in_order, is_waiting, note_assignment, run_agents
 from amends.adk._pipeline.unsent_messages import append_to_copy, cannot_repeat, earlier_context, has_stage
 from amends.adk._records.history import (
     CLOSED,
@@ -74,15 +64,9 @@ from amends.adk._records.steps import Steps, read_saga, slug
 from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.adk._repairs.resume import load_invocation, reload_session
 from amends.adk._repairs.routing import hand_over, other_asker
-from amends.adk._replay.own_steps import (
-    hide_records,
-    judge_skipped,
-    record_result,
-    step_claimed,
-    step_requested,
-)
+from amends.adk._replay.own_steps import hide_records, judge_skipped, record_result, step_claimed, step_requested
 from amends.adk._restarts.reruns import ADVICE
-from amends.adk._run import CURRENT, Run, labels_of
+from amends.adk._run import CURRENT, Run, labels_of, new_event
 from amends.adk._stale_input import FreshState, output_keys
 from amends.errors import (
     AmendsError,
@@ -117,7 +101,7 @@ MAX_TAKEOVERS = 3
 """How often a run takes its saga back from concurrent runs of the same invocation."""
 
 
-class SagaSequence(BaseAgent):
+class SagaSequence(NodeAgent):
     """Runs its sub-agents in order, and undoes their stages and `saga_tool` calls, newest first, if one of them fails.
 
     An exception, an error event, an escalation, a declined confirmation or a truthy `saga_abort` state key starts the
@@ -159,8 +143,8 @@ class SagaSequence(BaseAgent):
     def model_post_init(self, context: Any, /) -> None:
         """Adopt the agents that follow the outcome, and check the stages."""
         super().model_post_init(context)
-        watch_assignments(note_assignment)
-        watch_nodes()
+        patch_state(note_assignment)
+        patch_run_node(watch_node)
         for agent in (*self.after_commit, *self.after_rollback):
             if agent.parent_agent is not None:
                 raise DefinitionError(f"agent {agent.name} already has the parent {agent.parent_agent.name}")
@@ -193,7 +177,7 @@ class SagaSequence(BaseAgent):
         agents = (*self.sub_agents, *self.after_commit, *self.after_rollback)
         return next(filter(None, (each.find_agent(name) for each in agents)), None)
 
-    async def _run_impl(self, *, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
+    async def _run_as_node(self, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
         """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
         await load_invocation(ctx.get_invocation_context())
         if await hand_over(self, ctx, node_input):
@@ -203,7 +187,7 @@ class SagaSequence(BaseAgent):
         earlier = Place(self, ctx.get_invocation_context()).records
         branch = earlier[-1].start.branch if earlier else ctx.branch
         with running_node(ctx, self.name, node_input):
-            async with aclosing(super()._run_impl(ctx=ctx, node_input=node_input)) as events:
+            async with aclosing(super()._run_as_node(ctx, node_input)) as events:
                 async for event in events:
                     if (
                         event.branch is None and branch != ctx.branch

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -17,9 +16,9 @@ from google.adk.tools.agent_tool import AgentTool
 from google.adk.utils.instructions_utils import inject_session_state
 from pydantic import PydanticUserError, TypeAdapter
 
-from amends.adk._caller_state.snapshot import calling_tools
+from amends.adk._internals import PLACEHOLDER, calling_tools, is_custom, is_loop
 from amends.adk._payloads.arguments import InvalidInputError, without_fence
-from amends.adk._payloads.json_values import canonical, fields_of, holds_secrets
+from amends.adk._payloads.json_values import PayloadField, canonical, fields_of, holds_secrets
 from amends.adk._payloads.lost_fields import Hidden, check_request, hidden_in
 from amends.adk._payloads.plan_secrets import (
     declares_secret,
@@ -45,11 +44,9 @@ from amends.adk._records.history import (
     writes,
 )
 from amends.adk._records.outputs import SOURCE, UnknownValueError, with_secrets
-from amends.adk._repairs.resume import is_loop
 from amends.adk._replay.own_steps import assume
-from amends.adk._restarts.skipped_steps import is_custom
 from amends.adk._restarts.turn_inputs import value_digest
-from amends.adk._run import DELEGATE
+from amends.adk._run import DELEGATE, Run
 from amends.errors import AmendsError, DefinitionError
 
 if TYPE_CHECKING:
@@ -58,12 +55,8 @@ if TYPE_CHECKING:
     from google.adk.models.llm_request import LlmRequest
     from google.protobuf.message import Message
 
-    from amends.adk._payloads.json_values import PayloadField
-    from amends.adk._run import Run
-
 
 _Path = list[tuple[int, Any]]
-_PLACEHOLDER = re.compile(r"(?<![$\\{])\{+\s*([\w:]+)\??\s*\}")
 
 
 class StaleInputError(KeyError):
@@ -85,7 +78,7 @@ def instruction_keys(agents: Iterable[BaseAgent]) -> set[str]:
 
 def _placeholders(agent: object) -> list[str]:
     instruction = getattr(agent, "instruction", None)
-    return _PLACEHOLDER.findall(instruction) if isinstance(instruction, str) else []
+    return PLACEHOLDER.findall(instruction) if isinstance(instruction, str) else []
 
 
 async def correct_instruction(run: Run, agent: BaseAgent, ctx: InvocationContext, request: LlmRequest) -> None:

@@ -7,7 +7,8 @@ from google.adk.errors import StaleSessionError
 from google.adk.events import Event
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 
-from amends.adk._internals import append_event, serialize_appends
+from amends.adk._internals import serialize_appends
+from amends.adk._run import append_event
 
 IDS = {"app_name": "app", "user_id": "u", "session_id": "s"}
 

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 from google.adk.tools.tool_confirmation import ToolConfirmation
 
+from amends.adk._internals import CONFIRMATION, ORIGINAL_CALL
 from amends.adk._payloads.arguments import InvalidInputError
-from amends.adk._records.history import CONFIRMATION, STEP
+from amends.adk._records.history import STEP, ToolCall
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from google.adk.agents.base_agent import BaseAgent
 
-    from amends.adk._records.history import ToolCall
     from amends.adk._run import Run
 
 
@@ -57,5 +57,5 @@ def skipped_stage(run: Run, later_agents: Sequence[BaseAgent]) -> str:
 def _stage_questions(run: Run) -> list[tuple[str, ToolCall]]:
     """Return each question with its stage's name. Only a stage derives the original call's id from the question's."""
     questions = (each for each in run.history.calls() if each.call.name == CONFIRMATION)
-    originals = (((each.call.args or {}).get("originalFunctionCall", {}), each) for each in questions)
+    originals = (((each.call.args or {}).get(ORIGINAL_CALL, {}), each) for each in questions)
     return [(call["name"], each) for call, each in originals if call.get("id") == f"{each.call.id}-call"]

@@ -21,11 +21,11 @@ from amends._client.handle import action_intent, unpack
 from amends._client.step_requests import DeferOptions
 from amends._definition.payloads import from_message
 from amends.adk._actions.approvals import check_unedited
+from amends.adk._internals import CALL_ID_PREFIX, CONFIRMATION, ORIGINAL_CALL, TOOL_CONFIRMATION
 from amends.adk._payloads.arguments import InvalidInputError
 from amends.adk._payloads.json_values import canonical
 from amends.adk._payloads.protobuf import Json
-from amends.adk._pipeline.sub_agents import new_event
-from amends.adk._records.history import CONFIRMATION, READ, STEP, writes
+from amends.adk._records.history import READ, STEP, writes
 from amends.adk._records.outputs import SOURCE, output_delta
 from amends.adk._records.steps import Action, Request, Result, Steps, call_of, digest, read_saga, slug, stage_digest
 from amends.adk._replay.finished_turns import check_repeat
@@ -35,7 +35,7 @@ from amends.adk._replay.past_state import replay
 from amends.adk._replay.turn_matching import assume_sent, cancel_turn, note_replay, reuse_step
 from amends.adk._restarts.reruns import ADVICE, CODE, SAME_ITEMS, fact
 from amends.adk._restarts.skipped_steps import custom_children
-from amends.adk._run import Run, current_run, labels_of
+from amends.adk._run import Run, current_run, labels_of, new_event
 from amends.adk._stale_input import FreshState, StaleInputError, is_run_of, output_keys
 from amends.errors import AmendsError, DefinitionError, DriverReplacedError, SagaNotRunningError
 from amends.v1.saga_pb2 import Saga
@@ -242,21 +242,21 @@ class SagaStage(BaseAgent):
         """
         if not self.require_confirmation or (not run.is_decided and run.steps.step_of(request)):
             return request
-        first = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
+        first = f"{CALL_ID_PREFIX}{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
         answered = {each.call.id: each for each in run.history.calls() if each.answer}
         # An equal stage may have asked before the outcome. A repeat of that answer must not approve this request.
         earlier = {each.call.id for each in run.whole.calls()} - {each.call.id for each in run.history.calls()}
         keys = list(takewhile({*answered, *earlier}.__contains__, (f"{first}-{number}" for number in count())))
         last = answered.get(keys[-1]) if keys else None
         message, key = request.build(), f"{first}-{len(keys)}"
-        shown = (last.call.args or {})["originalFunctionCall"]["args"] if last else None
+        shown = (last.call.args or {})[ORIGINAL_CALL]["args"] if last else None
         if last and last.answer and shown:
             check_unedited(self.name, ToolConfirmation.from_response_dict(last.answer.response or {}), shown)
         if shown is not None and (approved := self.action.arguments.approved(message, shown)) is not None:
             return replace(request, build=lambda: approved)
         call: Json = {"id": f"{key}-call", "name": self.name, "args": self.action.arguments.shown(message)}
         confirmation = {"hint": f"Approve or decline the call of {self.name}.", "confirmed": False}
-        arguments = {"originalFunctionCall": call, "toolConfirmation": confirmation}
+        arguments = {ORIGINAL_CALL: call, TOOL_CONFIRMATION: confirmation}
         part = types.Part(function_call=types.FunctionCall(id=key, name=CONFIRMATION, args=arguments))
         run.asked[key] = self.name
         return new_event(ctx, content=types.ModelContent([part]), long_running_tool_ids={key})

@@ -10,6 +10,7 @@ from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
 from amends.adk._actions.approvals import check_unedited
+from amends.adk._internals import TOOL_CONFIRMATION
 from amends.adk._payloads.arguments import InvalidInputError
 from amends.adk._payloads.json_values import to_json
 from amends.adk._payloads.lost_fields import check_request, hidden_in
@@ -180,7 +181,7 @@ class SagaTool(BaseTool):
             return message
         calls = (each for each in reversed(tool_calls(context.session.events)) if each.event.branch == context.branch)
         questions = (each.call for each in calls if each.target and each.target.call.id == context.function_call_id)
-        asked = ((each.args or {}).get("toolConfirmation") for each in questions)
+        asked = ((each.args or {}).get(TOOL_CONFIRMATION) for each in questions)
         shown = next(filter(None, asked), dict[str, Any]()).get("payload")
         check_unedited(self.name, context.tool_confirmation, shown or {}, written(arguments, context))
         if (approved := message if shown is None else self.action.arguments.approved(message, shown)) is None:

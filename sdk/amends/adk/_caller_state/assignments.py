@@ -1,21 +1,20 @@
 """Remembers which value each asyncio task has assigned to a state key.
 
 The tasks of one node or tool share its `State`, and ADK starts a `run_node` call only after they have all assigned
-their values. ADK has no hook for an assignment, so the first `SagaSequence` wraps the two methods that make one.
+their values.
 """
 
 from __future__ import annotations
 
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from google.adk.sessions.state import State
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
 
 @dataclass(slots=True, eq=False)
@@ -47,28 +46,7 @@ _NEWEST = WeakKeyDictionary[State, dict[str, Assignment]]()
 _OWN: ContextVar[Mapping[str, Assignment] | None] = ContextVar("amends_adk_assignments", default=None)
 
 
-@cache
-def watch_assignments(report: Callable[[Mapping[str, object]], None]) -> None:
-    """Install the wrappers, which also pass each assignment to `report`."""
-    set_item, update = State.__setitem__, State.update
-
-    @wraps(set_item)
-    def setting(self: State, key: str, value: object) -> None:
-        set_item(self, key, value)
-        _note(self, {key: value})
-        report({key: value})
-
-    @wraps(update)
-    def updating(self: State, delta: dict[str, Any]) -> None:
-        update(self, delta)
-        _note(self, values := {key: delta[key] for key in delta})
-        report(values)
-
-    for name, wrapper in (("__setitem__", setting), ("update", updating)):
-        setattr(State, name, wrapper)
-
-
-def _note(state: State, values: Mapping[str, object]) -> None:
+def record_assignments(state: State, values: Mapping[str, object]) -> None:
     newest, own = _NEWEST.setdefault(state, {}), dict(_OWN.get() or {})
     for key, value in values.items():
         previous = own[key] if key in own and own[key].newest is newest else None

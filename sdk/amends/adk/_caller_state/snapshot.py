@@ -16,10 +16,10 @@ from google.adk.agents.context import Context
 from google.adk.events import Event, EventActions
 
 from amends.adk._caller_state.assignments import Assignment, take_assignments
+from amends.adk._internals import calling_tools, is_custom
 from amends.adk._records.history import GIVEN, active_events, ancestors, is_parallel, is_within, writes
 from amends.adk._records.outputs import UnknownValueError
 from amends.adk._restarts.reruns import ADVICE
-from amends.adk._restarts.skipped_steps import is_custom
 from amends.adk._restarts.turn_inputs import value_digest
 
 if TYPE_CHECKING:
@@ -84,12 +84,6 @@ def nodes_above(ctx: InvocationContext) -> list[Context]:
     while node and (node := node.parent_ctx):
         found.append(node)
     return found
-
-
-def calling_tools(ctx: InvocationContext) -> list[Context]:
-    """Return the contexts of the `AgentTool` calls around an invocation, outermost first."""
-    tool = getattr(ctx.artifact_service, "tool_context", None)  # ADK forwards the artifacts to it.
-    return [*calling_tools(tool.get_invocation_context()), tool] if isinstance(tool, Context) else []
 
 
 def _outer_events(ctx: InvocationContext) -> list[Event]:

@@ -9,15 +9,12 @@ from __future__ import annotations
 from itertools import dropwhile, takewhile
 from typing import TYPE_CHECKING
 
-from amends.adk._records.history import USER, ancestors
-from amends.adk._repairs.resume import is_loop
-from amends.adk._restarts.skipped_steps import is_custom
+from amends.adk._internals import is_custom, is_loop
+from amends.adk._records.history import USER, Record, ancestors
 
 if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.events import Event
-
-    from amends.adk._records.history import Record
 
 
 class Groups:

@@ -15,14 +15,14 @@ from google.genai import types
 
 from amends._client.handle import rollback_error
 from amends.adk._actions.stage import recorded_outputs
-from amends.adk._caller_state.snapshot import calling_tools, current_caller
+from amends.adk._caller_state.snapshot import current_caller
 from amends.adk._callers.restarted_nodes import failed_attempts, hidden_events
 from amends.adk._callers.saga_results import STATUSES, Outcome, outcome_state
-from amends.adk._pipeline.sub_agents import new_event
+from amends.adk._internals import calling_tools
 from amends.adk._records.history import WRITTEN, ToolCall, descendants, text_of, tool_calls
 from amends.adk._records.steps import Steps, digest, read_saga, slug
 from amends.adk._restarts.turn_inputs import value_digest
-from amends.adk._run import call_event
+from amends.adk._run import call_event, new_event
 from amends.errors import AmendsError, SagaNotFoundError
 from amends.results import Committed, Compensated
 from amends.v1.saga_pb2 import Saga

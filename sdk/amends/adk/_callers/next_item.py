@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from google.adk.agents.llm_agent import LlmAgent
 
-from amends.adk._records.history import READ, USER, descendants, is_parallel, text_of, writes
+from amends.adk._records.history import READ, USER, Record, descendants, is_parallel, text_of, writes
 from amends.adk._restarts.reruns import ADVICE
 from amends.adk._restarts.turn_inputs import TEXT, value_digest, value_text
 from amends.adk._stale_input import instruction_keys
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from google.adk.events import Event
 
     from amends.adk._caller_state.snapshot import Given
-    from amends.adk._records.history import Record
 
 _GENERATED = re.compile(r"[\d.]*\d[:.]\d[\d:.]*|\d{3,}|(?=[a-f-]*\d)[\da-f-]{6,}", re.IGNORECASE)
 """A time, a fraction, a long number or a hexadecimal id."""

@@ -9,13 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends.adk._caller_state.snapshot import CALLERS, nodes_above
-from amends.adk._records.history import USER, is_under_call, is_within, records, tool_calls
+from amends.adk._internals import is_under_call
+from amends.adk._records.history import USER, Record, is_within, records, tool_calls
 
 if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
-
-    from amends.adk._records.history import Record
 
 
 def hidden_events(ctx: InvocationContext) -> tuple[str, list[Event]]:
@@ -74,12 +73,12 @@ def forgotten_sagas(ctx: InvocationContext, name: str, *, is_called: bool) -> tu
         {each.id for each in hidden},
     )
     calls = tool_calls(events)
-    own = next((each for each in reversed(calls) if f"@{each.call.id}." in f"{ctx.branch}."), None)
+    own = next((each for each in reversed(calls) if is_under_call(ctx.branch, each.call.id)), None)
     if own is None or own.event.id in ids:  # ADK replays that call, which finds its sagas itself.
         return None, []
     passed, left = ctx.agent_states.setdefault(f"amends:{name}:{restarts}", {}), list["Record"]()
     for call in (each for each in calls if each.event.id in ids):
-        sagas = [each for each in records(events, name) if is_under_call(each.start, call.call.id)]
+        sagas = [each for each in records(events, name) if is_under_call(each.start.branch, call.call.id)]
         is_equal = is_called and (call.call.name, call.call.args) == (own.call.name, own.call.args)
         if is_equal and len(sagas) == 1 and sagas[0].ended and sagas[0].saga_id not in passed:
             passed[sagas[0].saga_id] = True

@@ -1,15 +1,13 @@
 """Shows the code above a sequence the status and the outputs of the saga that it has just awaited.
 
 The session has those of the newest saga. That is another one if sagas run concurrently, or if restarted code returns to
-an earlier saga. ADK skips a finished node without any hook, so the first `SagaSequence` wraps `Context.run_node`.
-The wrapper also raises if ADK has skipped a saga that a tool asks for.
+an earlier saga. `watch_node` also raises if ADK has skipped a saga that a tool asks for.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from contextvars import ContextVar
-from functools import cache, wraps
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -19,6 +17,7 @@ from google.adk.agents.context import Context
 from google.adk.workflow import Workflow
 
 from amends.adk._caller_state.snapshot import CALLERS, current_caller, shown_results
+from amends.adk._internals import ID_MARK
 from amends.adk._records.history import is_sequence, is_within
 from amends.adk._run import CURRENT
 from amends.adk._stale_input import output_keys
@@ -26,7 +25,7 @@ from amends.errors import AmendsError
 from amends.results import Committed, Compensated, CompensationFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
@@ -88,7 +87,9 @@ def _has_saga(events: list[Event]) -> bool:
 
 def _events_at(caller: Context, name: str, run_id: object) -> list[Event]:
     events = (each for each in caller.session.events if each.invocation_id == caller.invocation_id)
-    return [each for each in events if is_within(each.node_info.path, f"{caller.node_path}/{name}@{run_id}", "/")]
+    return [
+        each for each in events if is_within(each.node_info.path, f"{caller.node_path}/{name}{ID_MARK}{run_id}", "/")
+    ]
 
 
 def _count_run(caller: Context, name: str) -> int:
@@ -131,36 +132,27 @@ def _check_ran(caller: Context, name: str, used: list[Event]) -> None:
         )
 
 
-@cache
-def watch_nodes() -> None:
-    """Install the wrapper. It changes nothing for a node without a saga."""
-    run_node = Context.run_node
-
-    @wraps(run_node)
-    async def running(self: Context, node: Any, *arguments: Any, **options: Any) -> Any:
-        name, run_id = str(getattr(node, "name", getattr(node, "__name__", ""))), options.get("run_id")
-        used = [] if run_id else _used_by_tool(self, node, name)
-        if not (run_id or _calling_tool(self)) and self.attempt_count == 1:
-            run_id = _count_run(self, name)  # ADK's number. A tool's nodes and those of a retry have others.
-        caller, token = (
-            CALLERS.set((self, *CALLERS.get())),
-            _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]()),
-        )
-        try:
-            output = await run_node(self, node, *arguments, **options)
-        except BaseException as error:
-            if not isinstance(error, Exception):  # The node has paused or was cancelled, so a later saga may be open.
-                reported.clear()
-            raise
-        finally:
-            CALLERS.reset(caller)
-            _REPORTED.reset(token)
-            for sequence, results in reported[-1:]:  # A node around the sequence may have changed its outputs since.
-                kept = {key: each for key, each in results.items() if sequence == name or key.startswith("saga_")}
-                show_results(self.get_invocation_context(), sequence, kept)
-        _check_ran(self, name, used)
-        if run_id and "saga_status" in self.session.state and not (reported or CURRENT.get()):
-            _show_skipped(self, node, name, _events_at(self, name, run_id))
-        return output
-
-    setattr(Context, run_node.__name__, running)
+async def watch_node(caller: Context, node: Any, run_id: object, run_node: Callable[[], Awaitable[Any]]) -> Any:
+    """Wrap a call of `Context.run_node`. This changes nothing for a node without a saga."""
+    name = str(getattr(node, "name", getattr(node, "__name__", "")))
+    used = [] if run_id else _used_by_tool(caller, node, name)
+    if not (run_id or _calling_tool(caller)) and caller.attempt_count == 1:
+        run_id = _count_run(caller, name)  # ADK's number. A tool's nodes and those of a retry have others.
+    callers_token = CALLERS.set((caller, *CALLERS.get()))
+    reported_token = _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]())
+    try:
+        output = await run_node()
+    except BaseException as error:
+        if not isinstance(error, Exception):  # The node has paused or was cancelled, so a later saga may be open.
+            reported.clear()
+        raise
+    finally:
+        CALLERS.reset(callers_token)
+        _REPORTED.reset(reported_token)
+        for sequence, results in reported[-1:]:  # A node around the sequence may have changed its outputs since.
+            kept = {key: each for key, each in results.items() if sequence == name or key.startswith("saga_")}
+            show_results(caller.get_invocation_context(), sequence, kept)
+    _check_ran(caller, name, used)
+    if run_id and "saga_status" in caller.session.state and not (reported or CURRENT.get()):
+        _show_skipped(caller, node, name, _events_at(caller, name, run_id))
+    return output

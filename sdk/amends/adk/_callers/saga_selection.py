@@ -17,6 +17,7 @@ from amends.adk._caller_state.snapshot import Given, node_of, nodes_above
 from amends.adk._callers.agent_groups import Groups
 from amends.adk._callers.next_item import NextItem
 from amends.adk._callers.restarted_nodes import failed_attempts
+from amends.adk._internals import ID_MARK, is_custom, node_name
 from amends.adk._records.history import (
     GIVEN,
     READ,
@@ -36,7 +37,6 @@ from amends.adk._records.history import (
 from amends.adk._records.steps import digest, slug
 from amends.adk._repairs.resume import stored_events
 from amends.adk._restarts.reruns import ADVICE
-from amends.adk._restarts.skipped_steps import is_custom
 from amends.adk._restarts.turn_inputs import TEXT, value_digest
 from amends.adk._run import call_event
 from amends.adk._stale_input import instruction_keys, output_keys
@@ -72,7 +72,7 @@ def on_call_branch(ctx: InvocationContext, name: str) -> InvocationContext:
     event, call = call_event(tool), tool.function_call_id  # Providers can reuse the id of a call.
     entries = ctx.agent_states.setdefault(key := f"amends:{name}:{event.id if event else ''}:{call}", {})
     entries["count"] = entries.get("count", 0) + 1
-    segment = f"{name}_{digest(key, entries['count'])[:8]}@{call}"
+    segment = f"{name}_{digest(key, entries['count'])[:8]}{ID_MARK}{call}"
     return ctx.model_copy(update={"branch": ".".join(filter(None, [tool.branch, segment]))})
 
 
@@ -104,11 +104,11 @@ class Place:
 
     def __init__(self, sequence: BaseAgent, ctx: InvocationContext, given: Given | None = None) -> None:
         self._sequence, self._ctx, self._given, self.doubt, self.refusal = sequence, ctx, given, "", ""
-        nodes = [each.partition("@")[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
+        nodes = [each.partition(ID_MARK)[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
         self._node = next((each for each in (sequence, *ancestors(sequence)) if [each.name] == nodes[-1:]), None)
         self.is_node, self._position = self._node is sequence, set[str]()
         tool = tool_above(node_of(ctx))
-        self.is_called = tool is not None and (ctx.branch or "").endswith(f"@{tool.function_call_id}")
+        self.is_called = tool is not None and (ctx.branch or "").endswith(f"{ID_MARK}{tool.function_call_id}")
         self._is_in_tool = any(each.function_call_id for each in nodes_above(ctx))
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
         self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
@@ -125,9 +125,9 @@ class Place:
         """
         names, path = {each.name for each in (self._sequence, *ancestors(self._sequence))}, self._path
         begun = {each.start.node_info.path for each in records(self._invocation(), self._sequence.name)}
-        while path not in begun and path.rpartition("/")[2].partition("@")[0] in names:
+        while path not in begun and node_name(path) in names:
             path = path.rpartition("/")[0]
-        parent = self._sequence.root_agent.find_agent(path.rpartition("/")[2].partition("@")[0])
+        parent = self._sequence.root_agent.find_agent(node_name(path))
         return path if path != self._path and path in begun and isinstance(parent, LlmAgent) else ""
 
     @cached_property
@@ -171,7 +171,7 @@ class Place:
     @property
     def is_lost_in_a_crash(self) -> bool:
         """Whether it runs inside a workflow's agent node. After a crash, ADK takes such a node for finished."""
-        root = (self._ctx.node_path or "").partition("@")[0]
+        root = (self._ctx.node_path or "").partition(ID_MARK)[0]
         is_in_workflow = root not in ("", self._sequence.root_agent.name)
         return self._ctx.is_resumable and is_in_workflow and not self.is_node
 

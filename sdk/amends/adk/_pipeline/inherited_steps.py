@@ -6,12 +6,11 @@ import re
 from typing import Any
 
 from amends.adk._actions.stage import SagaStage
+from amends.adk._internals import has_own_session, is_custom
 from amends.adk._records.history import STEP, ToolCall, descendants, tool_calls
 from amends.adk._records.steps import call_digest, call_of, read_saga
-from amends.adk._repairs.plugin import has_own_session
 from amends.adk._replay.own_steps import assume, recorded_steps
 from amends.adk._restarts.reruns import ADVICE
-from amends.adk._restarts.skipped_steps import is_custom
 from amends.adk._run import Run
 
 _RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")

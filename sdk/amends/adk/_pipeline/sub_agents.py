@@ -12,26 +12,19 @@ from google.genai import types
 
 from amends.adk._actions.approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._actions.tool import declined
+from amends.adk._caller_state.assignments import record_assignments
 from amends.adk._caller_state.snapshot import Given, note_assigned
-from amends.adk._records.history import IN_SAGA, RESTORED, ancestors, descendants, is_parallel
-from amends.adk._repairs.plugin import (
-    WAIT,
-    ended_invocation,
-    expose_work,
-    is_interruption,
-    model_failure,
-    observe,
-    with_watcher,
-)
-from amends.adk._repairs.resume import arrange_events, move_to_end, progress_in, without_transfer
+from amends.adk._internals import TASK_COMPLETED, is_custom, is_interruption, patch_run_async, task_completed
+from amends.adk._records.history import IN_SAGA, RESTORED, ToolCall, ancestors, descendants, is_parallel, progress_in
+from amends.adk._repairs.plugin import WAIT, ended_invocation, expose_work, model_failure, observe, with_watcher
+from amends.adk._repairs.resume import arrange_events, move_to_end, without_transfer
 from amends.adk._repairs.routing import misrouted_answer
 from amends.adk._repairs.unfinished_calls import unfinished_call
 from amends.adk._replay.own_steps import judge_skipped, record_steps
-from amends.adk._replay.past_events import Skipped, wrap_run_async
+from amends.adk._replay.past_events import Skipped, with_past_events
 from amends.adk._replay.past_state import check_overwritten, end_replay
 from amends.adk._replay.turn_matching import endless_question
-from amends.adk._restarts.skipped_steps import is_custom
-from amends.adk._run import CURRENT
+from amends.adk._run import CURRENT, Run, new_event
 from amends.adk._stale_input import record_plans
 
 if TYPE_CHECKING:
@@ -39,9 +32,8 @@ if TYPE_CHECKING:
 
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.sessions.state import State
 
-    from amends.adk._records.history import ToolCall
-    from amends.adk._run import Run
 
 _ABORT = "saga_abort"
 
@@ -61,11 +53,6 @@ class _AgentStates(dict[str, Any]):
 
     def get(self, agent: str, default: Any = None, /) -> Any:
         return self[agent] if agent in self else default  # noqa: SIM401 - this is `get`
-
-
-def new_event(ctx: InvocationContext, actions: EventActions | None = None, **fields: Any) -> Event:
-    author, actions = cast("BaseAgent", ctx.agent).name, actions or EventActions()
-    return Event(invocation_id=ctx.invocation_id, author=author, branch=ctx.branch, actions=actions, **fields)
 
 
 def asking(questions: Sequence[ToolCall]) -> dict[str, Any]:
@@ -154,7 +141,7 @@ def _prepare(run: Run) -> dict[str | None, Event]:
             own,
         )
         if run.restarts.events:
-            wrap_run_async()
+            patch_run_async(with_past_events)
     run.ctx = run.ctx.model_copy(
         update={
             "plugin_manager": with_watcher(run.ctx.plugin_manager),
@@ -198,15 +185,10 @@ def is_waiting(run: Run, agents: Sequence[BaseAgent]) -> bool:
     return any(each.is_open for each in _calls_of(run, agents))
 
 
-def task_completed() -> str:
-    """Call this function once you have finished your task, so that the next agent can take over."""
-    return "Task completion signaled."
-
-
 def _live(agent: BaseAgent) -> BaseAgent:
     """Give a live agent the tool with which ADK lets it end its turn."""
     tools: list[object] = getattr(agent, "tools", [])
-    if not isinstance(agent, LlmAgent) or any(getattr(each, "__name__", "") == "task_completed" for each in tools):
+    if not isinstance(agent, LlmAgent) or any(getattr(each, "__name__", "") == TASK_COMPLETED for each in tools):
         return agent
     return agent.model_copy(update={"tools": [*tools, task_completed]})
 
@@ -249,8 +231,9 @@ def _intercept(run: Run, event: Event) -> bool:
     return bool(questions)
 
 
-def note_assignment(values: Mapping[str, object]) -> None:
+def note_assignment(state: State, values: Mapping[str, object]) -> None:
     """Keep an assignment to a `State` from the sagas that it is not meant for. They share the session's state."""
+    record_assignments(state, values)
     if (run := CURRENT.get()) is None:
         note_assigned(values)
     elif _ABORT in values and not run.is_decided:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from google.adk.agents.llm_agent import LlmAgent
 
 from amends.adk._actions.stage import SagaStage
+from amends.adk._internals import is_custom
 from amends.adk._records.history import USER, descendants
 from amends.adk._repairs.resume import state_change
-from amends.adk._restarts.skipped_steps import is_custom
 
 if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.base_agent import BaseAgent
+from google.adk.agents.llm_agent import LlmAgent
+
+from amends.adk._internals import ID_MARK, is_loop, target_id
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from google.adk.events import Event
     from google.adk.sessions import Session
@@ -16,7 +21,6 @@ if TYPE_CHECKING:
 
 USER = "user"
 RUNNING = "running"
-CONFIRMATION, CREDENTIAL = "adk_request_confirmation", "adk_request_credential"
 LOOP_EXIT = "temp:saga_loop_exit"
 """The state key that makes ADK emit the event of a repeated escalation."""
 RESTORED = "amends.restored"
@@ -67,6 +71,7 @@ CONTINUES = "amends.continues"
 """On the event that reports an outcome: agents follow it."""
 IN_SAGA = "amends.in_saga"
 """On an event that sets `saga_abort`: a saga's agent wrote it, so it is not meant for other sagas."""
+TRANSFER = "amends.transfer_to_agent"
 CLOSED = "amends.closed"
 """On a saga's first event: the earlier sagas whose unsent messages were sent, or reported as lost."""
 
@@ -91,11 +96,6 @@ def is_within(path: str | None, parent: str | None, separator: str = ".") -> boo
 
 def is_parallel(branch: str | None, other: str | None) -> bool:
     return not is_within(branch, other) and not is_within(other, branch)
-
-
-def is_under_call(event: Event, call_id: str | None) -> bool:
-    """Return whether a node that this tool call started, such as a single-turn sub-agent, wrote the event."""
-    return f"@{call_id}." in f"{event.branch}."
 
 
 class Link(BaseAgent):
@@ -184,7 +184,7 @@ def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
         for call in event.get_function_calls():
             calls.append(added := ToolCall(event, call))
             if added.is_question:
-                same_branch = [each for each in by_id.get(_target_id(call), []) if each.event.branch == event.branch]
+                same_branch = [each for each in by_id.get(target_id(call), []) if each.event.branch == event.branch]
                 added.target = same_branch[-1] if same_branch else None
             if added.target is not None:
                 added.target.blocked, added.target.request = True, None
@@ -192,7 +192,7 @@ def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
     last_in_scope = {event.isolation_scope: event for event in events if event.isolation_scope and event.content}
     for each in calls:
         segments = (each.event.branch or "").split(".")
-        callers = (by_id.get(segment.rpartition("@")[2]) for segment in segments if "@" in segment)
+        callers = (by_id.get(segment.rpartition(ID_MARK)[2]) for segment in segments if ID_MARK in segment)
         each.caller = next((found[-1] for found in callers if found), None)
         if not each.responded and (last := last_in_scope.get(each.call.id or "")):
             each.chats = last.author != USER and not last.get_function_calls() and not last.get_function_responses()
@@ -214,13 +214,6 @@ def _respond(candidates: list[ToolCall], response: types.FunctionResponse, event
         questions = [each for each in calls if each.target is found]
         found.blocked |= any(each.answer is None for each in questions)
         found.request = response if response.id in actions.requested_tool_confirmations and not questions else None
-
-
-def _target_id(question: types.FunctionCall) -> str | None:
-    arguments: dict[str, Any] = question.args or {}
-    if question.name == CONFIRMATION:
-        return str(arguments.get("originalFunctionCall", {}).get("id"))
-    return str(arguments.get("functionCallId")) if question.name == CREDENTIAL else ""
 
 
 @dataclass(slots=True)
@@ -294,3 +287,54 @@ class History:
             return False
         path = event.node_info.path or self.node_path
         return is_within(event.branch, self.first.branch) and is_within(path, self.node_path, "/")
+
+
+@dataclass(slots=True)
+class Progress:
+    """Where each agent stopped, by name."""
+
+    states: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
+    ends: Counter[str] = field(default_factory=Counter[str])
+    """How often each agent has ended since its parent last recorded a state."""
+    exits: set[str] = field(default_factory=set[str])
+    """The loops that must end, because an agent in them has escalated."""
+    returning: set[str] = field(default_factory=set[str])
+    """The agents that have nothing left to do, because the agent that they transferred to has ended."""
+
+    def add(self, event: Event, agent: BaseAgent) -> None:
+        if event.actions.escalate:
+            self.exits |= {each.name for each in ancestors(agent) if is_loop(each)}
+        if event.actions.end_of_agent:
+            self.ends[agent.name] += REPEATED not in (event.custom_metadata or {})
+            self.states.pop(agent.name, None)
+            self.exits.discard(agent.name)
+            self.returning.discard(agent.name)
+            if getattr(agent, "mode", None) in (None, "chat"):
+                senders = takewhile(lambda each: isinstance(each, LlmAgent), ancestors(agent))
+                self.returning |= {each.name for each in senders if each.name in self.states}
+        elif event.actions.agent_state is not None:
+            self.states[agent.name] = event.actions.agent_state
+            for each in descendants(agent.sub_agents):  # They start afresh, for example in a loop's next iteration.
+                self.states.pop(each.name, None)
+                self.returning.discard(each.name)
+                del self.ends[each.name]
+        elif event.content:
+            self.states.setdefault(agent.name, {})
+
+
+def progress_in(events: Sequence[Event], agents: Mapping[str, BaseAgent]) -> Progress:
+    progress = Progress()
+    for event in (each for each in events if each.author in agents):
+        progress.add(event, agents[event.author])
+        for name in agents.keys() & _sequences_above(agents[event.author]):  # They record no state at their start.
+            progress.states.setdefault(name, {})
+    progress.ends.update(progress.returning)
+    # Earlier releases let ADK end an agent that still waited.
+    waiting = [agents.get(each.owner) for each in tool_calls(events) if each.is_open or each.is_unused]
+    for name in {each.name for agent in waiting if agent for each in (agent, *ancestors(agent))}:
+        del progress.ends[name]
+    return progress
+
+
+def _sequences_above(agent: BaseAgent) -> list[str]:
+    return [each.parent_agent.name for each in (agent, *ancestors(agent)) if isinstance(each.parent_agent, Link)]

@@ -9,7 +9,6 @@ import asyncio
 from typing import TYPE_CHECKING, Any, cast
 
 from google.adk.agents.llm_agent import LlmAgent
-from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.plugins.plugin_manager import PluginManager
 from google.adk.tools.agent_tool import AgentTool
@@ -17,9 +16,26 @@ from google.genai import types
 from pydantic import TypeAdapter
 
 from amends.adk._actions.tool import SagaTool, declined
+from amends.adk._internals import (
+    CREDENTIAL,
+    EXIT_LOOP,
+    FINISH_TASK,
+    NO_EVENT_QUEUE,
+    SUB_AGENT_ERROR,
+    TASK_COMPLETED,
+    TASK_RESULT,
+    TRANSFER_TO_AGENT,
+    has_own_session,
+    is_call_branch,
+    is_custom,
+    is_interruption,
+    is_loop,
+    is_parallel_agent,
+    is_under_call,
+    sub_agent_mode,
+)
 from amends.adk._records.history import (
     ANSWER,
-    CREDENTIAL,
     LOOP_EXIT,
     REMARKS,
     STEP,
@@ -29,8 +45,8 @@ from amends.adk._records.history import (
     ancestors,
     descendants,
     is_parallel,
-    is_under_call,
     is_within,
+    progress_in,
     text_of,
 )
 from amends.adk._records.outputs import UnknownValueError
@@ -40,9 +56,7 @@ from amends.adk._repairs.resume import (
     expose_credential,
     expose_turn,
     hide_repeated_texts,
-    is_loop,
     prepare_sub_agent,
-    progress_in,
 )
 from amends.adk._repairs.unfinished_calls import unfinished_delegated_call
 from amends.adk._replay.finished_turns import answered_events, is_finished
@@ -70,7 +84,6 @@ from amends.adk._replay.turn_matching import (
     start_turn,
     texts_in,
 )
-from amends.adk._restarts.skipped_steps import is_custom
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._stale_input import correct_instruction
 
@@ -101,7 +114,7 @@ class Watcher(BasePlugin):
             return None
         _note_work(run, callback_context)
         marker = await _enter(run, agent, callback_context) if _is_direct(run, callback_context) else None
-        if marker is None and "@" in (callback_context.branch or "").rpartition(".")[2]:
+        if marker is None and is_call_branch(callback_context.branch):
             prepare_sub_agent(callback_context.get_invocation_context(), agent.name)
         if marker is None:
             await _add_turn(run, Turn(agent, callback_context))
@@ -177,7 +190,7 @@ class Watcher(BasePlugin):
         if tool.is_long_running and (answer := replayed_answer(run, tool_context)) is not None:
             return answer
         if (turn := run.turn_of(tool_context)) and not isinstance(tool, SagaTool):
-            turn.is_supplied |= tool.name not in ("exit_loop", "transfer_to_agent")
+            turn.is_supplied |= tool.name not in (EXIT_LOOP, TRANSFER_TO_AGENT)
         is_plain = not (isinstance(tool, AgentTool | RecordedTool) or tool.is_long_running)
         if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
             run.restarts.reruns.plain_calls.add((tool_context.agent_name, tool_context.function_call_id))
@@ -214,7 +227,7 @@ class Watcher(BasePlugin):
         if (run := CURRENT.get()) is None:
             return None
         output = None
-        if _mode(tool) == "task" and result is None and _is_direct(run, tool_context):
+        if sub_agent_mode(tool) == "task" and result is None and _is_direct(run, tool_context):
             output = await _run_task(run, cast("AgentTool", tool).agent, tool_args, tool_context)
         if reason := _delegation_failure(run, tool, tool_context, result):
             await run.fail(reason)
@@ -262,7 +275,7 @@ def observe(run: Run, event: Event) -> str:
     agent = turn.agent if turn else run.sequence.find_agent(event.author)
     if not agent or not _is_in_loop(agent):
         return ": ".join(filter(None, [f"{event.author} escalated", text_of(event)]))
-    if isinstance(parent := agent.parent_agent, ParallelAgent):  # pyright: ignore[reportDeprecated] - see the import
+    if is_parallel_agent(parent := agent.parent_agent):
         others = {each.name for each in descendants(each for each in parent.sub_agents if each is not agent)}
         running = {each.agent.name for each in run.turns.values() if not each.ended and not each.skipped} & others
         acted = {each.agent.name for each in run.turns.values() if each.tools} | {
@@ -372,13 +385,6 @@ def model_failure(event: Event) -> str:
     return ""
 
 
-def is_interruption(error: BaseException) -> bool:
-    """Return whether this is how a node reports its pause. ADK does not export the class."""
-    if isinstance(error, BaseExceptionGroup):
-        return all(map(is_interruption, cast("BaseExceptionGroup[BaseException]", error).exceptions))
-    return type(error).__name__ == "NodeInterruptedError"
-
-
 def _note_work(run: Run, context: Context) -> None:
     for (_, branch, _), turn in run.turns.items():
         turn.worked |= not turn.ended and is_within(context.branch, branch)
@@ -466,9 +472,9 @@ def _exit_loop(run: Run, agent: BaseAgent, context: Context) -> bool:
 
 def _unfinished(run: Run, turn: Turn) -> str:
     agent = turn.agent
-    if not isinstance(agent, LlmAgent) or "transfer_to_agent" in turn.tools:
+    if not isinstance(agent, LlmAgent) or TRANSFER_TO_AGENT in turn.tools:
         return ""
-    last = "task_completed" if run.live else "finish_task" if agent.mode == "task" else ""
+    last = TASK_COMPLETED if run.live else FINISH_TASK if agent.mode == "task" else ""
     if (last in turn.tools if last else turn.worked) or any(
         each.owner == agent.name for each in run.history.questions()
     ):
@@ -476,16 +482,6 @@ def _unfinished(run: Run, turn: Turn) -> str:
     if last:
         return f"{agent.name} ended without calling {last}"
     return f"ADK did not run {agent.name}, because an earlier call in this invocation has no response"
-
-
-def _mode(tool: BaseTool) -> str | None:
-    """Return "single_turn" or "task" for the tool that ADK derives from a sub-agent with that mode."""
-    is_derived = isinstance(tool, AgentTool) and type(tool).__name__ in ("_SingleTurnAgentTool", "_TaskAgentTool")
-    return getattr(cast("AgentTool", tool).agent, "mode", None) if is_derived else None
-
-
-def has_own_session(tool: BaseTool) -> bool:
-    return isinstance(tool, AgentTool) and not _mode(tool)
 
 
 def _watch_without_plugins(agent: BaseAgent) -> None:
@@ -525,16 +521,16 @@ async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], conte
 def _unreported_output(agent: BaseAgent, context: Context) -> dict[str, Any] | None:
     """Return the output of a task whose `finish_task` call a crash interrupted. ADK completes the call but drops it."""
     events = [each for each in _events_under(context) if each.author == agent.name]
-    calls = [call for each in events for call in each.get_function_calls() if call.name == "finish_task"]
+    calls = [call for each in events for call in each.get_function_calls() if call.name == FINISH_TASK]
     results = [
-        one.response or {} for each in events for one in each.get_function_responses() if one.name == "finish_task"
+        one.response or {} for each in events for one in each.get_function_responses() if one.name == FINISH_TASK
     ]
     is_complete = calls and len(results) == len(calls) and "error" not in results[-1]
     if not is_complete or any(each.output is not None for each in events):
         return None
     arguments, schema = calls[-1].args or {}, getattr(agent, "output_schema", None)
     is_object = schema is None or TypeAdapter[Any](schema).json_schema().get("type") == "object"
-    output: Any = arguments if is_object else arguments.get("result", arguments)
+    output: Any = arguments if is_object else arguments.get(TASK_RESULT, arguments)
     if key := getattr(agent, "output_key", None):
         context.state[key] = output
     return _as_result(output)
@@ -545,7 +541,7 @@ def _as_result(output: Any) -> dict[str, Any]:
 
 
 def _node_failure(run: Run, name: str, detail: str) -> str:
-    if run.ctx.node_path or run.live or "_event_queue" not in detail:
+    if run.ctx.node_path or run.live or NO_EVENT_QUEUE not in detail:
         return f"{name} failed: {detail}"
     return (
         f"{name} cannot start: ADK runs single-turn and task sub-agents only if the root is a Workflow or an LlmAgent"
@@ -560,8 +556,8 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
     nodes = [] if events else [each for each in turns if _is_node(each, context)]  # from `Context.run_node`
     if reason := reason or next(filter(None, (observe(run, each) for each in events or _events_of(nodes))), ""):
         return reason
-    if _mode(tool) and isinstance(result, str) and result.startswith("Error running sub-agent: "):
-        return _node_failure(run, tool.name, result.partition(": ")[2])
+    if sub_agent_mode(tool) and isinstance(result, str) and result.startswith(SUB_AGENT_ERROR):
+        return _node_failure(run, tool.name, result.removeprefix(SUB_AGENT_ERROR))
     # An ordinary tool can hide the events of an agent that it runs in its own invocation.
     elsewhere = [each for each in turns if each.context.invocation_id != context.invocation_id]
     reason = _ended_by(run, turns if isinstance(tool, AgentTool) else [*elsewhere, *nodes])
@@ -573,7 +569,7 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
 
 def _events_under(context: Context) -> list[Event]:
     events = (each for each in context.session.events if each.invocation_id == context.invocation_id)
-    return [each for each in events if is_under_call(each, context.function_call_id)]
+    return [each for each in events if is_under_call(each.branch, context.function_call_id)]
 
 
 def _is_node(turn: Turn, caller: Context) -> bool:

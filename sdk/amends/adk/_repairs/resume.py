@@ -7,95 +7,21 @@ twice. In a `Workflow` it restores no agent states. The functions here change on
 
 from __future__ import annotations
 
-from collections import Counter
-from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from google.adk.agents.llm_agent import LlmAgent
-from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 from google.adk.events import EventActions
 from google.genai import types
 
-from amends.adk._records.history import (
-    CREDENTIAL,
-    REPEATED,
-    USER,
-    Link,
-    ancestors,
-    descendants,
-    is_parallel,
-    is_within,
-    text_of,
-    tool_calls,
-)
+from amends.adk._internals import CREDENTIAL
+from amends.adk._records.history import TRANSFER, USER, History, ToolCall, is_parallel, is_within, text_of, tool_calls
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
     from google.adk.sessions import Session
-
-    from amends.adk._records.history import History, ToolCall
-
-TRANSFER = "amends.transfer_to_agent"
-
-
-@dataclass(slots=True)
-class Progress:
-    """Where each agent stopped, by name."""
-
-    states: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
-    ends: Counter[str] = field(default_factory=Counter[str])
-    """How often each agent has ended since its parent last recorded a state."""
-    exits: set[str] = field(default_factory=set[str])
-    """The loops that must end, because an agent in them has escalated."""
-    returning: set[str] = field(default_factory=set[str])
-    """The agents that have nothing left to do, because the agent that they transferred to has ended."""
-
-    def add(self, event: Event, agent: BaseAgent) -> None:
-        if event.actions.escalate:
-            self.exits |= {each.name for each in ancestors(agent) if is_loop(each)}
-        if event.actions.end_of_agent:
-            self.ends[agent.name] += REPEATED not in (event.custom_metadata or {})
-            self.states.pop(agent.name, None)
-            self.exits.discard(agent.name)
-            self.returning.discard(agent.name)
-            if getattr(agent, "mode", None) in (None, "chat"):
-                senders = takewhile(lambda each: isinstance(each, LlmAgent), ancestors(agent))
-                self.returning |= {each.name for each in senders if each.name in self.states}
-        elif event.actions.agent_state is not None:
-            self.states[agent.name] = event.actions.agent_state
-            for each in descendants(agent.sub_agents):  # They start afresh, for example in a loop's next iteration.
-                self.states.pop(each.name, None)
-                self.returning.discard(each.name)
-                del self.ends[each.name]
-        elif event.content:
-            self.states.setdefault(agent.name, {})
-
-
-def progress_in(events: Sequence[Event], agents: Mapping[str, BaseAgent]) -> Progress:
-    progress = Progress()
-    for event in (each for each in events if each.author in agents):
-        progress.add(event, agents[event.author])
-        for name in agents.keys() & _sequences_above(agents[event.author]):  # They record no state at their start.
-            progress.states.setdefault(name, {})
-    progress.ends.update(progress.returning)
-    # Earlier releases let ADK end an agent that still waited.
-    waiting = [agents.get(each.owner) for each in tool_calls(events) if each.is_open or each.is_unused]
-    for name in {each.name for agent in waiting if agent for each in (agent, *ancestors(agent))}:
-        del progress.ends[name]
-    return progress
-
-
-def _sequences_above(agent: BaseAgent) -> list[str]:
-    return [each.parent_agent.name for each in (agent, *ancestors(agent)) if isinstance(each.parent_agent, Link)]
-
-
-def is_loop(agent: BaseAgent) -> bool:
-    return isinstance(agent, LoopAgent)  # pyright: ignore[reportDeprecated] - see the import
 
 
 def without_transfer(event: Event) -> Event:

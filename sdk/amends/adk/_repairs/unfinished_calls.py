@@ -6,14 +6,13 @@ from typing import TYPE_CHECKING
 
 from google.adk.agents.llm_agent import LlmAgent
 
-from amends.adk._records.history import tool_calls
+from amends.adk._records.history import ToolCall, tool_calls
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
     from google.adk.events import Event
 
-    from amends.adk._records.history import ToolCall
     from amends.adk._run import Run, Turn
 
 

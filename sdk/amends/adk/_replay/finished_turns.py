@@ -12,18 +12,15 @@ from typing import TYPE_CHECKING
 
 from google.adk.agents.llm_agent import LlmAgent
 
-from amends.adk._records.history import REMARKS, STEP, USER, is_within, text_of, tool_calls
-from amends.adk._records.steps import call_digest, call_of
-from amends.adk._repairs.resume import TRANSFER
-from amends.adk._run import DELEGATE
+from amends.adk._internals import is_call_branch, node_name
+from amends.adk._records.history import REMARKS, STEP, TRANSFER, USER, is_within, text_of, tool_calls
+from amends.adk._records.steps import Request, call_digest, call_of
+from amends.adk._run import DELEGATE, Run, Turn
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
     from google.adk.agents.context import Context
     from google.adk.events import Event
-
-    from amends.adk._records.steps import Request
-    from amends.adk._run import Run, Turn
 
 
 def is_finished(run: Run, turn: Turn) -> bool:
@@ -44,7 +41,7 @@ def answered_events(run: Run, context: Context) -> list[Event]:
         return []
     events = [each for each in run.history.events() if each.author == USER or is_within(each.branch, context.branch)]
     own = [number for number, each in enumerate(events) if (each.author, each.branch) == (name, context.branch)]
-    if "@" not in (context.branch or "").rpartition(".")[2]:  # A sub-agent has a branch for each call, with one turn.
+    if not is_call_branch(context.branch):  # A sub-agent has a branch for each call, with one turn.
         own = [*takewhile(lambda number: not events[number].actions.end_of_agent, reversed(own))][::-1]
     remarks = {each for number in own for each in (events[number].custom_metadata or {}).get(REMARKS, ())}
     for number in reversed(own):
@@ -81,7 +78,7 @@ def check_repeat(run: Run, request: Request) -> None:
 
 def _has_ended_in_node(run: Run, turn: Turn) -> bool:
     name, path = turn.agent.name, turn.context.node_path
-    if isinstance(turn.agent, LlmAgent) and path.rpartition("/")[2].partition("@")[0] == name:
+    if isinstance(turn.agent, LlmAgent) and node_name(path) == name:
         return False  # ADK continues a model that is itself the node.
     events = [each for each in run.history.events() if each.node_info.path == path]
     failed = max((number for number, each in enumerate(events) if each.error_code), default=0)

@@ -15,7 +15,7 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.adk.errors import StaleSessionError
 from google.adk.events import Event
 
-from amends.adk._internals import append_event
+from amends.adk._internals import is_custom
 from amends.adk._records.history import (
     ASSUMED,
     DROPPED,
@@ -30,9 +30,9 @@ from amends.adk._records.history import (
 )
 from amends.adk._records.steps import call_of
 from amends.adk._restarts.reruns import ADVICE, CODE, STEP_NAME, fact
-from amends.adk._restarts.skipped_steps import Path, custom_children, is_custom, path_of
+from amends.adk._restarts.skipped_steps import Path, custom_children, path_of
 from amends.adk._restarts.turn_inputs import changes_in
-from amends.adk._run import DELEGATE, Requester
+from amends.adk._run import DELEGATE, Requester, Run, append_event
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import EventActions
 
-    from amends.adk._run import Run
 
 log = logging.getLogger("amends.adk")
 

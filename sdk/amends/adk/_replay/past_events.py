@@ -1,22 +1,21 @@
 """Gives a restarted custom agent the events that its sub-agent's turn had in earlier runs.
 
-A plugin can answer for an agent with only one event, and ADK has no other hook between an agent and its parent. So the
-first resume that needs it wraps `BaseAgent.run_async`. The copies keep their ids, by which the sequence drops them.
+The copies keep their ids, by which the sequence drops them.
 """
 
 from __future__ import annotations
 
 from contextlib import aclosing
-from functools import cache, wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.llm_agent import LlmAgent
 from google.genai import types
 
-from amends.adk._records.history import ANSWER, CONFIRMATION, CREDENTIAL, REMARKS, STEP, text_of
+from amends.adk._internals import ID_MARK, QUESTIONS
+from amends.adk._records.history import ANSWER, REMARKS, STEP, text_of
 from amends.adk._replay.own_steps import assume
-from amends.adk._run import CURRENT
+from amends.adk._run import CURRENT, Run
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -24,27 +23,15 @@ if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
 
-    from amends.adk._run import Run
-
-_QUESTIONS = (CONFIRMATION, CREDENTIAL, "adk_request_input")
-"""ADK pauses at a call with one of these names, even if it has an answer."""
-
 
 class Skipped(types.Content):
     """Content that only the agents above its author see. The sequence neither stores nor yields its event."""
 
 
-@cache
-def wrap_run_async() -> None:
-    """Install the wrapper. It changes nothing for an agent that has no recorded turn in the current sequence."""
-    run_async = BaseAgent.run_async
-
-    @wraps(run_async)
-    def wrapper(self: BaseAgent, *arguments: Any, **options: Any) -> AsyncGenerator[Event]:
-        run, events = CURRENT.get(), run_async(self, *arguments, **options)
-        return _with_past(run, self.name, events) if run and self.name in run.restarts.events else events
-
-    setattr(BaseAgent, "run_async", wrapper)  # noqa: B010 - type checkers refuse an assignment to a method
+def with_past_events(agent: BaseAgent, events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
+    """Wrap an agent's events, unless it has no recorded turn in the current sequence."""
+    run = CURRENT.get()
+    return _with_past(run, agent.name, events) if run and agent.name in run.restarts.events else events
 
 
 async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
@@ -88,7 +75,7 @@ def has_results(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int)
 def _own_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[Event]:
     """Leave out the events of an agent that a tool call started. They go straight to the runner."""
     recorded = run.restarts.events_of(agent.name, number)
-    return [each for each in recorded if "@" not in (each.branch or "").removeprefix(ctx.branch or "")]
+    return [each for each in recorded if ID_MARK not in (each.branch or "").removeprefix(ctx.branch or "")]
 
 
 def stage_event(run: Run, step: str) -> Event | None:
@@ -121,7 +108,7 @@ def _copy(event: Event) -> Event | None:
     parts = [
         each
         for each in copy.content.parts
-        if not (each.function_call and each.function_call.name in _QUESTIONS)
+        if not (each.function_call and each.function_call.name in QUESTIONS)
         and not (each.function_response and each.function_response.id in asked)
     ]
     copy.content = Skipped(role=copy.content.role, parts=parts)

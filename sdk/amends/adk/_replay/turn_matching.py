@@ -10,18 +10,18 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.llm_agent import LlmAgent
-from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
-from amends.adk._records.history import CONFIRMATION, CREDENTIAL, FACTS, descendants
+from amends.adk._internals import CONFIRMATION, CREDENTIAL, EXIT_LOOP, is_custom, is_parallel_agent
+from amends.adk._records.history import FACTS, descendants
 from amends.adk._replay.own_steps import assume, open_turns
 from amends.adk._replay.past_events import has_results, repeat_events
 from amends.adk._replay.past_state import end_replay, replay, restore
 from amends.adk._restarts.reruns import ADVICE, CODE, MAY_BE_DUE, MODEL, PROGRESS, SAME_ITEMS, STEP_NAME, fact
-from amends.adk._restarts.skipped_steps import custom_children, is_custom
-from amends.adk._restarts.turn_inputs import value_digest
-from amends.adk._run import call_event, written
+from amends.adk._restarts.skipped_steps import custom_children
+from amends.adk._restarts.turn_inputs import Input, value_digest
+from amends.adk._run import Run, Turn, call_event, written
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from amends.adk._records.steps import Request, Result
-    from amends.adk._restarts.turn_inputs import Input
-    from amends.adk._run import Run, Turn
 
 _MAX_EQUAL_TURNS = 3
 _SAME_INPUT = "write the same values after a restart, or yield an agent_state after each turn and continue from it"
@@ -267,7 +265,7 @@ async def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None
         for each in descendants(agent.sub_agents):
             del run.progress.ends[each.name]
             run.ctx.set_agent_state(each.name)
-    if isinstance(agent.parent_agent, ParallelAgent):  # pyright: ignore[reportDeprecated] - see the import
+    if is_parallel_agent(agent.parent_agent):
         # The parent ends only if each child has this flag, which a custom or a skipped agent never sets.
         run.ctx.end_of_agents[agent.name] = True
 
@@ -340,7 +338,7 @@ def _only_plans(run: Run, agent: BaseAgent) -> bool:
     """Return whether an agent has no tools, or has used none and added no step."""
     if isinstance(agent, LlmAgent) and not (dict(agent)["tools"] or agent.sub_agents):
         return True
-    callers = (each.owner for each in run.history.calls() if each.call.name != "exit_loop")
+    callers = (each.owner for each in run.history.calls() if each.call.name != EXIT_LOOP)
     has_called = any(run.is_below(each, agent.name) for each in callers)
     return not (has_called or run.restarts.reruns.has_steps(agent.name) or _was_supplied(run, agent))
 

@@ -11,13 +11,12 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from amends.adk._restarts.reruns import ADVICE, MAY_BE_DUE, SAME_ITEMS
+from amends.adk._restarts.reruns import ADVICE, MAY_BE_DUE, SAME_ITEMS, Reruns
 from amends.adk._restarts.turn_inputs import Digests, Input
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from amends.adk._restarts.reruns import Reruns
 
 _SAME_REQUEST = "make request= return the same request again, and leave generated values to a default_factory"
 _OWN_KEY = (

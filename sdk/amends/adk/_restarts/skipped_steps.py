@@ -16,9 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from google.adk.agents.llm_agent import LlmAgent
-from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
-
+from amends.adk._internals import is_custom, is_under_call
 from amends.adk._records.history import (
     ASSUMED,
     DROPPED,
@@ -34,7 +32,6 @@ from amends.adk._records.history import (
     UNCLAIMED,
     ancestors,
     descendants,
-    is_under_call,
     text_of,
     writes,
 )
@@ -77,12 +74,6 @@ class _Earlier:
     path: Path
     choices: set[_Choice]
     """The choices that led to the step, and that this run has not made again."""
-
-
-def is_custom(agent: BaseAgent) -> bool:
-    """Return whether the user's code decides which sub-agents run."""
-    is_built_in = type(agent).__module__.startswith(("google.adk.", "amends.adk."))
-    return not is_built_in and not isinstance(agent, LlmAgent | ParallelAgent)  # pyright: ignore[reportDeprecated] - see the import
 
 
 def path_of(agent: BaseAgent) -> Path:
@@ -162,7 +153,9 @@ class Restarts:
             self.paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)} | self.paths
             own = recorded or self.paths.get(event.author)
             # The events of a tool's node record no path. Its steps belong to the turn of the model that called it.
-            if not (path := own or next((each for call, each in callers.items() if is_under_call(event, call)), ())):
+            if not (
+                path := own or next((each for call, each in callers.items() if is_under_call(event.branch, call)), ())
+            ):
                 continue
             callers |= dict.fromkeys((each.id for each in event.get_function_calls()), path)
             calls = {call_digest(event.id, each.id) for each in event.get_function_calls()}
