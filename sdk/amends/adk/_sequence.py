@@ -29,7 +29,7 @@ from amends.adk._actions.stage import SagaStage
 from amends.adk._caller_state.snapshot import Given, running_node
 from amends.adk._callers.agent_tool import OuterCall, result_for_schema, written_in_tool
 from amends.adk._callers.restarted_nodes import forgotten_sagas
-from amends.adk._callers.saga_results import (
+from amends.adk._callers.results import (
     RESULT_KEYS,
     STATUSES,
     Outcome,

@@ -18,7 +18,6 @@ from pydantic import PydanticUserError, TypeAdapter
 
 from amends.adk._internals import PLACEHOLDER, calling_tools, is_custom, is_loop
 from amends.adk._payloads.arguments import InvalidInputError, without_fence
-from amends.adk._payloads.json_values import PayloadField, canonical, fields_of, holds_secrets
 from amends.adk._payloads.lost_fields import Hidden, check_request, hidden_in
 from amends.adk._payloads.plan_secrets import (
     declares_secret,
@@ -30,6 +29,7 @@ from amends.adk._payloads.plan_secrets import (
     unmasked,
     without_excluded,
 )
+from amends.adk._payloads.values import PayloadField, canonical, fields_of, holds_secrets
 from amends.adk._records.history import (
     OWN_STEPS,
     PLANS,

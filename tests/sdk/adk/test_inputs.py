@@ -18,7 +18,7 @@ from google.genai import types
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, field_serializer
 
 from amends.adk import saga_stage, saga_tool
-from amends.adk._payloads.json_values import to_json
+from amends.adk._payloads.values import to_json
 from tests.sdk.adk.chat import Job, agent, effects, jobs, record, rehearsed, work
 from tests.sdk.adk.test_stages import COMMITTED, Plan, planner, silent_after, stage
 

@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretBytes, SecretStr, compu
 from pydantic.alias_generators import to_camel
 
 from amends.adk import saga_stage, saga_tool
-from amends.adk._payloads.json_values import to_json
+from amends.adk._payloads.values import to_json
 from shop.payments.v1.payments_pb2 import AuthorizeRequest
 from tests.sdk.adk.chat import agent, effects, hooks, jobs, record, rehearsed
 

@@ -23,8 +23,8 @@ from amends._definition.payloads import from_message
 from amends.adk._actions.approvals import check_unedited
 from amends.adk._internals import CALL_ID_PREFIX, CONFIRMATION, ORIGINAL_CALL, TOOL_CONFIRMATION
 from amends.adk._payloads.arguments import InvalidInputError
-from amends.adk._payloads.json_values import canonical
 from amends.adk._payloads.protobuf import Json
+from amends.adk._payloads.values import canonical
 from amends.adk._records.history import READ, STEP, writes
 from amends.adk._records.outputs import SOURCE, output_delta
 from amends.adk._records.steps import Action, Request, Result, Steps, call_of, digest, read_saga, slug, stage_digest

@@ -12,8 +12,8 @@ from google.genai import types
 from amends.adk._actions.approvals import check_unedited
 from amends.adk._internals import TOOL_CONFIRMATION
 from amends.adk._payloads.arguments import InvalidInputError
-from amends.adk._payloads.json_values import to_json
 from amends.adk._payloads.lost_fields import check_request, hidden_in
+from amends.adk._payloads.values import to_json
 from amends.adk._records.history import tool_calls
 from amends.adk._records.outputs import output_delta
 from amends.adk._records.steps import Action, Request, Result, slug

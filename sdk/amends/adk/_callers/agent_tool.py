@@ -17,7 +17,7 @@ from amends._client.handle import rollback_error
 from amends.adk._actions.stage import recorded_outputs
 from amends.adk._caller_state.snapshot import current_caller
 from amends.adk._callers.restarted_nodes import failed_attempts, hidden_events
-from amends.adk._callers.saga_results import STATUSES, Outcome, outcome_state
+from amends.adk._callers.results import STATUSES, Outcome, outcome_state
 from amends.adk._internals import calling_tools
 from amends.adk._records.history import WRITTEN, ToolCall, descendants, text_of, tool_calls
 from amends.adk._records.steps import Steps, digest, read_saga, slug

@@ -17,7 +17,8 @@ from amends._definition.payloads import codec_of, from_message, message_class, t
 from amends._definition.payloads.pydantic_classes import reads_others, without_input
 from amends._inference.validator_errors import HIDDEN, without_values
 from amends._shared.payloads.rules import holds_marked
-from amends.adk._payloads.json_values import (
+from amends.adk._payloads.protobuf import Json, message_schema
+from amends.adk._payloads.values import (
     as_shown,
     canonical,
     chosen_json,
@@ -27,7 +28,6 @@ from amends.adk._payloads.json_values import (
     prepared,
     to_json,
 )
-from amends.adk._payloads.protobuf import Json, message_schema
 from amends.errors import AmendsError, WrongMessageError
 
 if TYPE_CHECKING:

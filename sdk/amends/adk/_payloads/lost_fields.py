@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from amends._definition.payloads import from_message
 from amends.adk._payloads.arguments import without_fence
-from amends.adk._payloads.json_values import fields_of, to_json
+from amends.adk._payloads.values import fields_of, to_json
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:

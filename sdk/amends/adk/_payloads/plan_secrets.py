@@ -11,8 +11,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
 from amends.adk._payloads.arguments import without_fence
-from amends.adk._payloads.json_values import Excluded, for_fields, marks_of
 from amends.adk._payloads.lost_fields import Hidden
+from amends.adk._payloads.values import Excluded, for_fields, marks_of
 
 _MASK = "**********"
 _SECRETS = (Secret, SecretStr, SecretBytes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from amends.adk._payloads.arguments import InvalidInputError
-from amends.adk._payloads.json_values import canonical, holds_secrets, to_json
+from amends.adk._payloads.values import canonical, holds_secrets, to_json
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping

@@ -24,8 +24,8 @@ from amends._definition.descriptors import step_options
 from amends._definition.functions import FunctionStep
 from amends._shared.payloads.marks import attach, detach, table_in_any
 from amends.adk._payloads.arguments import Arguments
-from amends.adk._payloads.json_values import canonical
 from amends.adk._payloads.protobuf import leaves
+from amends.adk._payloads.values import canonical
 from amends.errors import AmendsError, DefinitionError, StepRejected
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 

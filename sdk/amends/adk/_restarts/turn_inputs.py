@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from google.adk.auth.auth_credential import AuthCredential
 
-from amends.adk._payloads.json_values import canonical
+from amends.adk._payloads.values import canonical
 from amends.adk._records.history import OWN_STEPS, RESTORED, TEMPORARY, descendants, text_of
 from amends.adk._records.steps import digest
 
