@@ -15,25 +15,8 @@ from google.adk.tools.agent_tool import AgentTool
 from google.genai import types
 from pydantic import TypeAdapter
 
+from amends.adk import _internals
 from amends.adk._actions.tool import SagaTool, declined
-from amends.adk._internals import (
-    CREDENTIAL,
-    EXIT_LOOP,
-    FINISH_TASK,
-    NO_EVENT_QUEUE,
-    SUB_AGENT_ERROR,
-    TASK_COMPLETED,
-    TASK_RESULT,
-    TRANSFER_TO_AGENT,
-    has_own_session,
-    is_call_branch,
-    is_custom,
-    is_interruption,
-    is_loop,
-    is_parallel_agent,
-    is_under_call,
-    sub_agent_mode,
-)
 from amends.adk._records.history import (
     ANSWER,
     LOOP_EXIT,
@@ -51,39 +34,12 @@ from amends.adk._records.history import (
 )
 from amends.adk._records.outputs import UnknownValueError
 from amends.adk._records.steps import call_of
-from amends.adk._repairs.resume import (
-    expose_call,
-    expose_credential,
-    expose_turn,
-    hide_repeated_texts,
-    prepare_sub_agent,
-)
+from amends.adk._repairs import resume
 from amends.adk._repairs.unfinished_calls import unfinished_delegated_call
+from amends.adk._replay import own_steps, turn_matching
 from amends.adk._replay.finished_turns import answered_events, is_finished
-from amends.adk._replay.own_steps import (
-    agent_ended,
-    agent_reached,
-    agent_started,
-    is_attached,
-    model_called,
-    open_turns,
-    record_return,
-)
 from amends.adk._replay.past_events import Skipped
 from amends.adk._replay.past_state import end_replay
-from amends.adk._replay.turn_matching import (
-    RecordedTool,
-    cancel_turn,
-    check_ends,
-    match_turn,
-    note_response,
-    note_results,
-    replayed_answer,
-    response_digest,
-    reuse_answers,
-    start_turn,
-    texts_in,
-)
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._stale_input import correct_instruction
 
@@ -114,14 +70,14 @@ class Watcher(BasePlugin):
             return None
         _note_work(run, callback_context)
         marker = await _enter(run, agent, callback_context) if _is_direct(run, callback_context) else None
-        if marker is None and is_call_branch(callback_context.branch):
-            prepare_sub_agent(callback_context.get_invocation_context(), agent.name)
+        if marker is None and _internals.is_call_branch(callback_context.branch):
+            resume.prepare_sub_agent(callback_context.get_invocation_context(), agent.name)
         if marker is None:
             await _add_turn(run, Turn(agent, callback_context))
-            agent_started(run, agent)
+            own_steps.agent_started(run, agent)
             callers = run.restarts.custom_callers(agent.name)
             if run.ctx.is_resumable and isinstance(agent, LlmAgent) and callers:
-                hide_repeated_texts(run.ctx.session.events, run.ctx.invocation_id, agent.name, callers)
+                resume.hide_repeated_texts(run.ctx.session.events, run.ctx.invocation_id, agent.name, callers)
                 expose_work(run, agent.name, callback_context.branch)
         elif isinstance(marker, Skipped):
             _exit_loop(run, agent, callback_context)
@@ -135,15 +91,15 @@ class Watcher(BasePlugin):
         if turn is None:
             return
         turn.ended, is_direct = True, _is_direct(run, callback_context)
-        agent_ended(run, agent, callback_context.actions)
+        own_steps.agent_ended(run, agent, callback_context.actions)
         if is_direct and not run.restarts.custom_callers(agent.name):
             end_replay(run, callback_context.branch)
-        if is_direct and is_custom(agent):
-            check_ends(
+        if is_direct and _internals.is_custom(agent):
+            turn_matching.check_ends(
                 run, [each for each in run.restarts.continued if agent.name in run.restarts.custom_callers(each)]
             )
         if is_direct:
-            await record_return(run, agent)
+            await own_steps.record_return(run, agent)
         # The partial events of a single-turn or task sub-agent reach neither the sequence nor this plugin.
         is_cut = turn.streaming or (callback_context.session is run.ctx.session and _has_lost_response(turn))
         if isinstance(agent, LlmAgent) and is_cut and not run.live:
@@ -160,23 +116,24 @@ class Watcher(BasePlugin):
                     await correct_instruction(run, turn.agent, callback_context.get_invocation_context(), llm_request)
                 except UnknownValueError as error:
                     await run.fail(f"the instruction of {turn.agent.name} is wrong: {error}")
-            if turn and (open_turns(run) or run.is_decided):
-                turn.request, turn.texts = llm_request, texts_in(llm_request)
+            if turn and (own_steps.open_turns(run) or run.is_decided):
+                turn.request, turn.texts = llm_request, turn_matching.texts_in(llm_request)
                 turn.prompt = None if turn.worked else turn.texts
             if turn and not _is_direct(run, callback_context):
                 turn.stored_before = _count_stored(turn)
             _note_work(run, callback_context)
-            model_called()
+            own_steps.model_called()
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
         """Note a partial response here too, because the session does not keep a sub-agent's partial events."""
         if (run := CURRENT.get()) and (turn := run.turn_of(callback_context)):
-            turn.is_supplied |= turn.request is not None and texts_in(turn.request) != turn.texts
-            turn.streaming, turn.response = bool(llm_response.partial), response_digest(llm_response.content)
+            turn.is_supplied |= turn.request is not None and turn_matching.texts_in(turn.request) != turn.texts
+            turn.streaming = bool(llm_response.partial)
+            turn.response = turn_matching.response_digest(llm_response.content)
             if not (llm_response.content and llm_response.content.parts):
                 turn.stored_before = None
-            note_response(run, turn, llm_response)
-            reuse_answers(run, turn, llm_response)
+            turn_matching.note_response(run, turn, llm_response)
+            turn_matching.reuse_answers(run, turn, llm_response)
 
     async def before_tool_callback(
         self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context
@@ -187,11 +144,11 @@ class Watcher(BasePlugin):
         confirmation = tool_context.tool_confirmation
         if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
             await run.fail(declined(tool.name))
-        if tool.is_long_running and (answer := replayed_answer(run, tool_context)) is not None:
+        if tool.is_long_running and (answer := turn_matching.replayed_answer(run, tool_context)) is not None:
             return answer
         if (turn := run.turn_of(tool_context)) and not isinstance(tool, SagaTool):
-            turn.is_supplied |= tool.name not in (EXIT_LOOP, TRANSFER_TO_AGENT)
-        is_plain = not (isinstance(tool, AgentTool | RecordedTool) or tool.is_long_running)
+            turn.is_supplied |= tool.name not in (_internals.EXIT_LOOP, _internals.TRANSFER_TO_AGENT)
+        is_plain = not (isinstance(tool, AgentTool | turn_matching.RecordedTool) or tool.is_long_running)
         if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
             run.restarts.reruns.plain_calls.add((tool_context.agent_name, tool_context.function_call_id))
         outer, answered = run.delegate_of(tool_context.session), answered_events(run, tool_context)
@@ -202,7 +159,7 @@ class Watcher(BasePlugin):
         # Each call has its own task, so this ends with it.
         actions = outer.actions if outer else tool_context.actions
         DELEGATE.set(Delegate(identify(tool_context), actions, bool(confirmation and confirmation.confirmed), answered))
-        if isinstance(tool, AgentTool) and has_own_session(tool) and not tool.include_plugins:
+        if isinstance(tool, AgentTool) and _internals.has_own_session(tool) and not tool.include_plugins:
             _watch_without_plugins(tool.agent)
         return None
 
@@ -227,7 +184,7 @@ class Watcher(BasePlugin):
         if (run := CURRENT.get()) is None:
             return None
         output = None
-        if sub_agent_mode(tool) == "task" and result is None and _is_direct(run, tool_context):
+        if _internals.sub_agent_mode(tool) == "task" and result is None and _is_direct(run, tool_context):
             output = await _run_task(run, cast("AgentTool", tool).agent, tool_args, tool_context)
         if reason := _delegation_failure(run, tool, tool_context, result):
             await run.fail(reason)
@@ -247,10 +204,10 @@ def with_watcher(plugins: PluginManager) -> PluginManager:
 
 def expose_work(run: Run, agent: str, branch: str | None) -> None:
     """Move an agent's unfinished work to the end of the session, where ADK looks for it."""
-    expose_call(run.ctx.session.events, run.history.calls(), agent, branch, run.restarts.custom_callers(agent))
+    resume.expose_call(run.ctx.session.events, run.history.calls(), agent, branch, run.restarts.custom_callers(agent))
     if run.restarts.reruns.left and agent in run.progress.states:
-        expose_turn(run.ctx.session.events, run.history.calls(), run.ctx.invocation_id, agent)
-    expose_credential(run.ctx.session.events, run.history.calls(), agent)
+        resume.expose_turn(run.ctx.session.events, run.history.calls(), run.ctx.invocation_id, agent)
+    resume.expose_credential(run.ctx.session.events, run.history.calls(), agent)
 
 
 def observe(run: Run, event: Event) -> str:
@@ -259,7 +216,7 @@ def observe(run: Run, event: Event) -> str:
         run.ctx.agent_states.pop(event.actions.transfer_to_agent, None)  # Otherwise it repeats its own last transfer.
     if keys := [key for key in event.actions.state_delta if key.startswith("temp:")]:
         event.custom_metadata = {**(event.custom_metadata or {}), TEMPORARY: keys}
-    note_results(run, event)
+    turn_matching.note_results(run, event)
     turn = run.turns.get((event.invocation_id, event.branch, event.author))
     if turn is not None:
         turn.seen = True
@@ -275,7 +232,7 @@ def observe(run: Run, event: Event) -> str:
     agent = turn.agent if turn else run.sequence.find_agent(event.author)
     if not agent or not _is_in_loop(agent):
         return ": ".join(filter(None, [f"{event.author} escalated", text_of(event)]))
-    if is_parallel_agent(parent := agent.parent_agent):
+    if _internals.is_parallel_agent(parent := agent.parent_agent):
         others = {each.name for each in descendants(each for each in parent.sub_agents if each is not agent)}
         running = {each.agent.name for each in run.turns.values() if not each.ended and not each.skipped} & others
         acted = {each.agent.name for each in run.turns.values() if each.tools} | {
@@ -294,7 +251,9 @@ def _mark(run: Run, turn: Turn, event: Event) -> None:
         return
     turn.is_supplied |= event.actions is turn.context.actions and bool(event.actions.state_delta)
     is_response = text_of(event) or (event.get_function_calls() and not event.long_running_tool_ids)
-    turn.is_supplied |= bool(turn.request and is_response) and response_digest(event.content) != turn.response
+    turn.is_supplied |= (
+        bool(turn.request and is_response) and turn_matching.response_digest(event.content) != turn.response
+    )
     if turn.is_supplied and run.restarts.custom_callers(event.author):
         event.custom_metadata = {**(event.custom_metadata or {}), SUPPLIED: True}
     is_text = bool(text_of(event)) and not event.get_function_calls()
@@ -348,11 +307,11 @@ def _ended_by(run: Run, turns: Iterable[Turn]) -> str:
     ADK also sets the flag to skip an agent or to request a credential. Only the turn's events show the difference.
     """
     for turn in (each for each in turns if not each.ended and not each.skipped):
-        is_last = turn.agent is run.agents[-1] and is_custom(turn.agent)  # No agent is left to run.
+        is_last = turn.agent is run.agents[-1] and _internals.is_custom(turn.agent)  # No agent is left to run.
         if not turn.context.get_invocation_context().end_invocation or (is_last and not run.is_strict):
             continue
-        logins = (each for each in run.history.questions() if each.call.name == CREDENTIAL)
-        if CREDENTIAL not in turn.tools and all(each.event.branch != turn.context.branch for each in logins):
+        logins = (each for each in run.history.questions() if each.call.name == _internals.CREDENTIAL)
+        if _internals.CREDENTIAL not in turn.tools and all(each.event.branch != turn.context.branch for each in logins):
             return f"{turn.agent.name} ended the invocation"
     return ""
 
@@ -398,20 +357,20 @@ def _is_direct(run: Run, context: Context) -> bool:
 def _is_in_loop(agent: BaseAgent) -> bool:
     """Return whether an escalation only ends a `LoopAgent` inside the nearest sequence."""
     parent = agent.parent_agent
-    return parent is not None and not isinstance(parent, Link) and (is_loop(parent) or _is_in_loop(parent))
+    return parent is not None and not isinstance(parent, Link) and (_internals.is_loop(parent) or _is_in_loop(parent))
 
 
 async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
     """Match an agent's start with a turn of an earlier run. Return as `_hold` does."""
-    agent_reached(run, agent)
-    if not is_attached(run, agent) and agent.name not in run.adopted:
+    own_steps.agent_reached(run, agent)
+    if not own_steps.is_attached(run, agent) and agent.name not in run.adopted:
         _adopt(run, agent)
-    is_skipped, reason = await match_turn(run, agent, context.get_invocation_context())
+    is_skipped, reason = await turn_matching.match_turn(run, agent, context.get_invocation_context())
     marker = SKIP if is_skipped else _hold(run, agent, context)
     if marker is not None:
-        cancel_turn(run, agent.name)
+        turn_matching.cancel_turn(run, agent.name)
     else:
-        await start_turn(run, agent, context.get_invocation_context())
+        await turn_matching.start_turn(run, agent, context.get_invocation_context())
     detour = run.restarts.enter(agent.name)
     if reason := reason or ("" if run.is_strict else detour):
         await run.fail(reason)
@@ -472,9 +431,9 @@ def _exit_loop(run: Run, agent: BaseAgent, context: Context) -> bool:
 
 def _unfinished(run: Run, turn: Turn) -> str:
     agent = turn.agent
-    if not isinstance(agent, LlmAgent) or TRANSFER_TO_AGENT in turn.tools:
+    if not isinstance(agent, LlmAgent) or _internals.TRANSFER_TO_AGENT in turn.tools:
         return ""
-    last = TASK_COMPLETED if run.live else FINISH_TASK if agent.mode == "task" else ""
+    last = _internals.TASK_COMPLETED if run.live else _internals.FINISH_TASK if agent.mode == "task" else ""
     if (last in turn.tools if last else turn.worked) or any(
         each.owner == agent.name for each in run.history.questions()
     ):
@@ -510,9 +469,9 @@ async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], conte
         await run.fail(_node_failure(run, agent.name, str(getattr(error, "error", error))))
         return {"error": f"{agent.name} failed"}
     except BaseException as error:  # A task without a result counts as waiting, even after its model's error.
-        if is_interruption(error) and (reason := _last_error(_events_under(context))):
+        if _internals.is_interruption(error) and (reason := _last_error(_events_under(context))):
             await run.fail(reason)
-        elif is_interruption(error) and (unreported := _unreported_output(agent, context)) is not None:
+        elif _internals.is_interruption(error) and (unreported := _unreported_output(agent, context)) is not None:
             return unreported
         raise
     return _as_result(output)
@@ -521,16 +480,15 @@ async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], conte
 def _unreported_output(agent: BaseAgent, context: Context) -> dict[str, Any] | None:
     """Return the output of a task whose `finish_task` call a crash interrupted. ADK completes the call but drops it."""
     events = [each for each in _events_under(context) if each.author == agent.name]
-    calls = [call for each in events for call in each.get_function_calls() if call.name == FINISH_TASK]
-    results = [
-        one.response or {} for each in events for one in each.get_function_responses() if one.name == FINISH_TASK
-    ]
+    calls = [call for each in events for call in each.get_function_calls() if call.name == _internals.FINISH_TASK]
+    responses = (one for each in events for one in each.get_function_responses())
+    results = [each.response or {} for each in responses if each.name == _internals.FINISH_TASK]
     is_complete = calls and len(results) == len(calls) and "error" not in results[-1]
     if not is_complete or any(each.output is not None for each in events):
         return None
     arguments, schema = calls[-1].args or {}, getattr(agent, "output_schema", None)
     is_object = schema is None or TypeAdapter[Any](schema).json_schema().get("type") == "object"
-    output: Any = arguments if is_object else arguments.get(TASK_RESULT, arguments)
+    output: Any = arguments if is_object else arguments.get(_internals.TASK_RESULT, arguments)
     if key := getattr(agent, "output_key", None):
         context.state[key] = output
     return _as_result(output)
@@ -541,7 +499,7 @@ def _as_result(output: Any) -> dict[str, Any]:
 
 
 def _node_failure(run: Run, name: str, detail: str) -> str:
-    if run.ctx.node_path or run.live or NO_EVENT_QUEUE not in detail:
+    if run.ctx.node_path or run.live or _internals.NO_EVENT_QUEUE not in detail:
         return f"{name} failed: {detail}"
     return (
         f"{name} cannot start: ADK runs single-turn and task sub-agents only if the root is a Workflow or an LlmAgent"
@@ -556,8 +514,8 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
     nodes = [] if events else [each for each in turns if _is_node(each, context)]  # from `Context.run_node`
     if reason := reason or next(filter(None, (observe(run, each) for each in events or _events_of(nodes))), ""):
         return reason
-    if sub_agent_mode(tool) and isinstance(result, str) and result.startswith(SUB_AGENT_ERROR):
-        return _node_failure(run, tool.name, result.removeprefix(SUB_AGENT_ERROR))
+    if _internals.sub_agent_mode(tool) and isinstance(result, str) and result.startswith(_internals.SUB_AGENT_ERROR):
+        return _node_failure(run, tool.name, result.removeprefix(_internals.SUB_AGENT_ERROR))
     # An ordinary tool can hide the events of an agent that it runs in its own invocation.
     elsewhere = [each for each in turns if each.context.invocation_id != context.invocation_id]
     reason = _ended_by(run, turns if isinstance(tool, AgentTool) else [*elsewhere, *nodes])
@@ -569,7 +527,7 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
 
 def _events_under(context: Context) -> list[Event]:
     events = (each for each in context.session.events if each.invocation_id == context.invocation_id)
-    return [each for each in events if is_under_call(each.branch, context.function_call_id)]
+    return [each for each in events if _internals.is_under_call(each.branch, context.function_call_id)]
 
 
 def _is_node(turn: Turn, caller: Context) -> bool:
@@ -601,7 +559,7 @@ def _last_error(events: Sequence[Event]) -> str:
 def _abandoned(run: Run, tool: BaseTool, delegate: Delegate) -> str:
     """Return a reason if a tool ran its agents again after a crash, and a model chose differently."""
     # The commit judges the steps of the user's own code, unless an earlier release left them unlisted.
-    calls = {delegate.call} if run.lists_own_steps or not has_own_session(tool) else {delegate.call, ""}
+    calls = {delegate.call} if run.lists_own_steps or not _internals.has_own_session(tool) else {delegate.call, ""}
     if names := [each for each in run.steps.unclaimed() if call_of(each) in calls]:
         return f"{tool.name} ran again after a crash and did not repeat these steps: {', '.join(names)}"
     return ""
