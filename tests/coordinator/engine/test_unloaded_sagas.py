@@ -18,8 +18,8 @@ from tests.support.scenarios.sagas import Do
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
-SLEEP_S = 600
-SLEEP = timedelta(seconds=SLEEP_S)
+WAIT_S = 600
+WAIT = timedelta(seconds=WAIT_S)
 
 ways_to_leave = pytest.mark.parametrize("how", ["stop", "crash", "restart", "rolling restart"])
 
@@ -57,7 +57,7 @@ async def hand_over(cluster, node, how):
 async def test_saga_that_waits_for_a_signal(cluster, how, wake):
     """L1."""
     saga = order()
-    saga.wait_for("approval", DoResponse, timeout=SLEEP)
+    saga.wait_for("approval", DoResponse, timeout=WAIT)
     await start(node := await cluster.add(), saga)
     node = await hand_over(cluster, node, how)
     if wake == "signal":
@@ -65,7 +65,7 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
     elif wake == "abort":
         await node.engine.commands.abort("s", ACTOR)
     else:
-        await asyncio.sleep(SLEEP_S - 201)
+        await asyncio.sleep(WAIT_S - 201)
         assert cluster.saga().state is SagaState.RUNNING
     await asyncio.sleep(2.5)
     assert cluster.saga().state is (SagaState.COMMITTED if wake == "signal" else SagaState.COMPENSATED)
@@ -73,26 +73,26 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
 
 @pytest.mark.slow
 @ways_to_leave
-@pytest.mark.parametrize("sleep", ["retry", "hold", "dead letter"])
+@pytest.mark.parametrize("cause", ["retry", "hold", "dead letter"])
 @in_cluster
-async def test_saga_that_waits_to_call(cluster, how, sleep):
+async def test_saga_that_waits_to_call(cluster, how, cause):
     """L1."""
 
     async def answer(request):
-        return LOST if sleep == "retry" else await succeed(request) if request.step == "a" else REFUSED
+        return LOST if cause == "retry" else await succeed(request) if request.step == "a" else REFUSED
 
     node = await cluster.add(answer)
-    saga = order(retry=Retry(initial_delay=2 * SLEEP, maximum_delay=2 * SLEEP, total_timeout=HOUR))
-    saga.retriable("b", Do(name="b"), retry=Retry(total_timeout=SLEEP / 60))
-    if sleep == "hold":
+    saga = order(retry=Retry(initial_delay=2 * WAIT, maximum_delay=2 * WAIT, total_timeout=HOUR))
+    saga.retriable("b", Do(name="b"), retry=Retry(total_timeout=WAIT / 60))
+    if cause == "hold":
         await node.engine.commands.place_hold(EVERYTHING, ACTOR)
     await start(node, saga)
     node = await hand_over(cluster, node, how)
-    if sleep == "hold":
+    if cause == "hold":
         await node.engine.commands.release_hold(EVERYTHING, ACTOR)
-    elif sleep == "dead letter":
+    elif cause == "dead letter":
         await node.engine.commands.retry(cluster.saga().dead_letters[0].id, ACTOR, forced=False)
-    if sleep != "dead letter":
+    if cause != "dead letter":
         await asyncio.sleep(max(0, cluster.saga().due_time - cluster.store.clock()) / 1e6)
     await asyncio.sleep(1.5)
     assert cluster.saga().state is SagaState.COMMITTED
@@ -103,9 +103,9 @@ async def test_saga_that_waits_to_call(cluster, how, sleep):
 @in_cluster
 async def test_idle_timeout_counts_from_the_handover(cluster, how, returns):
     """S12, L1: the saga is loaded at its old deadline, which neither ends nor restarts the timeout."""
-    await open_saga(node := await cluster.add(), idle_s=SLEEP_S, timeout=HOUR)
+    await open_saga(node := await cluster.add(), idle_s=WAIT_S, timeout=HOUR)
     node = await hand_over(cluster, node, how)
-    await asyncio.sleep(SLEEP_S - 101)
+    await asyncio.sleep(WAIT_S - 101)
     assert cluster.saga().state is SagaState.RUNNING
     if returns:
         await node.engine.clients.submit("s", Commit(1))
