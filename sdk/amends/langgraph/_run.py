@@ -29,10 +29,11 @@ from amends.errors import (
     SagaNotRunningError,
     WaitTimeoutError,
 )
-from amends.langgraph._invocation import Invocation
-from amends.langgraph._reasons import UNKNOWN, dropped_error
+from amends.langgraph._resumes.invocation import Invocation
 from amends.langgraph._saga import CONFIG_KEY, CURRENT, GraphSaga, find_saga
-from amends.langgraph._thread import TAKEN_OVER, GraphRunError, checkpoint_of
+from amends.langgraph._tasks.rollback_reasons import UNKNOWN, dropped_error
+from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread.checkpoints import TAKEN_OVER, checkpoint_of
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent
 

@@ -13,10 +13,11 @@ from amends._client.attached_saga import AttachedSaga
 from amends._client.known_steps import steps_with_effects
 from amends._client.sync_sagas import SyncAttachedSaga
 from amends.errors import SagaNotRunningError, StepNameInUseError, StepRejected
-from amends.langgraph._executor import NodeRunner
-from amends.langgraph._reasons import dropped_error
-from amends.langgraph._tasks import Tasks
-from amends.langgraph._thread import GraphRunError, Thread
+from amends.langgraph._tasks.callbacks import Tasks
+from amends.langgraph._tasks.rollback_reasons import dropped_error
+from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread.checkpoints import Thread
+from amends.langgraph._thread.deadlocks import NodeRunner
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent
 
 if TYPE_CHECKING:

@@ -14,7 +14,8 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, StateUpdate, interrupt
 
 from amends import Rejected, StepRejected
-from amends.langgraph import GraphRunError, _turns, current_saga
+from amends.langgraph import GraphRunError, current_saga
+from amends.langgraph._resumes import lease
 from amends.langgraph._saga import GraphSaga
 from tests.sdk.langgraph.nodes import State, asks, buy, buys, fails
 from tests.sdk.langgraph.test_graphs import RETRY, order
@@ -138,7 +139,7 @@ async def test_node_that_update_state_restarts_must_repeat_its_steps(shop):
 
 @pytest.mark.parametrize("one_node", [False, True])
 async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_node, monkeypatch):
-    monkeypatch.setattr(_turns, "LEASE_S", 0)
+    monkeypatch.setattr(lease, "LEASE_S", 0)
     choices, both = iter(["tea", "cup"]), asyncio.Barrier(2)
 
     async def chooses(state):
@@ -155,7 +156,7 @@ async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_nod
 
 
 async def test_concurrent_run_cannot_add_a_step_just_before_the_commit(shop, monkeypatch):
-    monkeypatch.setattr(_turns, "LEASE_S", 0)
+    monkeypatch.setattr(lease, "LEASE_S", 0)
     checked, began, finish = asyncio.Event(), asyncio.Event(), GraphSaga.finish
 
     async def chooses(state):
@@ -254,7 +255,7 @@ async def test_reads_under_one_name_keep_their_results_in_any_order(shop):
 
 
 async def test_committed_saga_reports_its_state_after_a_stalled_run_has_continued(shop, monkeypatch):
-    monkeypatch.setattr(_turns, "LEASE_S", 0)
+    monkeypatch.setattr(lease, "LEASE_S", 0)
     began, committed = asyncio.Event(), asyncio.Event()
 
     async def chooses(state):

@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from amends.langgraph import _turns
-from amends.langgraph._tasks import CLAIM_NOTE, Tasks
-from amends.langgraph._thread import Thread
+from amends.langgraph._resumes import lease
+from amends.langgraph._tasks.callbacks import CLAIM_NOTE, Tasks
+from amends.langgraph._thread.checkpoints import Thread
 from tests.sdk.langgraph import killed
 from tests.sdk.langgraph.nodes import buys
 from tests.support.processes import CHECKOUT, spawn_async
@@ -20,7 +20,7 @@ ROLL_BACK = ("after-step.sync.pot", "after-step.async.pot", "after-step.exit.pot
 @pytest.mark.crash
 async def test_each_effect_happens_once_or_is_undone(shop, tmp_path, monkeypatch):
     """S3, S4."""
-    monkeypatch.setattr(_turns, "LEASE_S", 0.5)
+    monkeypatch.setattr(lease, "LEASE_S", 0.5)
     command = (sys.executable, "-m", killed.__name__, shop.client.target, tmp_path / "graph.db", *COMMIT, *ROLL_BACK)
     async with spawn_async(*command, cwd=CHECKOUT) as process:
         assert await process.wait() == 0

@@ -20,7 +20,7 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import interrupt
 from pydantic import BaseModel, ValidationError
 
-from amends.langgraph._thread import Thread
+from amends.langgraph._thread.checkpoints import Thread
 from tests.sdk.langgraph.nodes import asks, buy, buys
 from tests.sdk.langgraph.test_threads import YES
 from tests.support.client.orders import Item, take

@@ -12,10 +12,11 @@ from langgraph.runtime import RunControl
 from langgraph.types import Command, interrupt
 
 import amends
-from amends.langgraph import GraphRunError, _turns, run_graph
-from amends.langgraph._invocation import Invocation
+from amends.langgraph import GraphRunError, run_graph
+from amends.langgraph._resumes import lease
+from amends.langgraph._resumes.invocation import Invocation
 from amends.langgraph._saga import GraphSaga
-from amends.langgraph._thread import Thread
+from amends.langgraph._thread.checkpoints import Thread
 from tests.sdk.langgraph.nodes import asks, buy, buys
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
@@ -127,7 +128,7 @@ async def test_resume_sent_twice_at_once_passes_one_pause(shop, given):
 
 async def test_resume_waits_for_the_lease_of_a_killed_run(shop, paused):
     expires = time.time() + 0.3
-    await Thread(shop.saver, shop.config, "s").note(_turns.TURN_NOTE, "1", [1, "killed", expires - _turns.LEASE_S])
+    await Thread(shop.saver, shop.config, "s").note(lease.TURN_NOTE, "1", [1, "killed", expires - lease.LEASE_S])
     assert ((await shop.run(paused, YES)).status, time.time() > expires) == ("committed", True)
 
 
@@ -153,10 +154,10 @@ async def test_call_waits_for_a_running_start(shop, given):
 
 
 async def test_ended_saga_is_reported_without_the_lease(shop, paused):
-    await Thread(shop.saver, shop.config, "s").note(_turns.TURN_NOTE, "1", [1, "stuck", time.time()])
+    await Thread(shop.saver, shop.config, "s").note(lease.TURN_NOTE, "1", [1, "stuck", time.time()])
     async with shop.client.attach("s") as saga:
         await saga.abort("operator")
-    async with asyncio.timeout(_turns.LEASE_S / 2):
+    async with asyncio.timeout(lease.LEASE_S / 2):
         assert (await shop.run(paused, None)).status == "compensated"
 
 
@@ -172,7 +173,7 @@ async def test_none_passes_a_breakpoint_behind_a_call_that_ran_no_node(shop, oth
 
     async def watched_notes(thread, kind):
         found = await notes(thread, kind)
-        if holding.is_set() and kind == _turns.TURN_NOTE:
+        if holding.is_set() and kind == lease.TURN_NOTE:
             polled.set()
         return found
 
@@ -194,7 +195,7 @@ async def test_run_that_is_cancelled_as_it_claims_the_lease_releases_it(shop, pa
 
     monkeypatch.setattr(Thread, "note", cancelling_note)
     await asyncio.wait([cancelled := asyncio.create_task(shop.run(paused, YES))])
-    async with asyncio.timeout(_turns.LEASE_S / 2):
+    async with asyncio.timeout(lease.LEASE_S / 2):
         assert (cancelled.cancelled(), (await shop.run(paused, YES)).status) == (True, "committed")
 
 

@@ -6,13 +6,13 @@ import pytest
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 
 import amends
-from amends.langgraph import _executor
+from amends.langgraph._thread import deadlocks
 from tests.sdk.langgraph.conftest import Shop
 from tests.sdk.langgraph.nodes import buy
 
 pytestmark = pytest.mark.slow
 
-NAMES = [f"item{number}" for number in range(_executor.THREAD_COUNT + 4)]
+NAMES = [f"item{number}" for number in range(deadlocks.THREAD_COUNT + 4)]
 
 
 class ThreadedSaver(AsyncSqliteSaver):
@@ -39,7 +39,7 @@ async def test_embedded_coordinator_needs_no_thread_of_the_application(tmp_path)
 
 
 async def test_deadlock_with_the_checkpointer_rolls_back_with_a_reason(tmp_path, monkeypatch):
-    monkeypatch.setattr(_executor, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(deadlocks, "PATIENCE_S", 0.5)
     run, effects = await run_branches(tmp_path, ThreadedSaver)
     assert (run.status, effects) == ("compensated", [])
     assert "default executor" in str(run.error)

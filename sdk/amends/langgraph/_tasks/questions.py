@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from langgraph.types import Interrupt
 
-    from amends.langgraph._thread import Thread
+    from amends.langgraph._thread.checkpoints import Thread
 
 QUESTION_NOTE, ACCEPTED_NOTE, DELIVERED_NOTE = "amends_question", "amends_accepted", "amends_delivered"
 MAX_UNUSED_ANSWERS = 3

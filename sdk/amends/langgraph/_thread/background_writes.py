@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from langgraph.checkpoint.base import TranscriptConflictError
 
-from amends.langgraph._thread import GraphRunError, Thread
+from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread.checkpoints import Thread
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Generator

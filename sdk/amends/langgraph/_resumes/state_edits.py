@@ -21,9 +21,10 @@ from amends.langgraph._internals import (
     update_pairs,
     waiting_tasks,
 )
-from amends.langgraph._records import Record, node_of
-from amends.langgraph._tasks import CLAIM_NOTE
-from amends.langgraph._thread import GraphRunError, checkpoint_of
+from amends.langgraph._tasks.callbacks import CLAIM_NOTE
+from amends.langgraph._tasks.records import Record, node_of
+from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread.checkpoints import checkpoint_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from langgraph.checkpoint.base import CheckpointTuple
     from langgraph.types import Command, StateSnapshot
 
-    from amends.langgraph._thread import Thread
+    from amends.langgraph._thread.checkpoints import Thread
 
 
 class Edits:

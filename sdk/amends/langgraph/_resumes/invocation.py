@@ -16,7 +16,6 @@ from langgraph.types import Command
 
 from amends._client.session import is_open
 from amends.errors import SagaNotFoundError
-from amends.langgraph._edits import Edits
 from amends.langgraph._internals import (
     CHECKPOINTER_KEY,
     RESUME_CHANNEL,
@@ -27,12 +26,15 @@ from amends.langgraph._internals import (
     is_supported,
     triggers,
 )
-from amends.langgraph._questions import ACCEPTED_NOTE, QUESTION_NOTE
-from amends.langgraph._tasks import PASSED_NOTE, Tasks
-from amends.langgraph._thread import (
+from amends.langgraph._resumes.lease import Turn
+from amends.langgraph._resumes.state_edits import Edits
+from amends.langgraph._tasks.callbacks import PASSED_NOTE, Tasks
+from amends.langgraph._tasks.questions import ACCEPTED_NOTE, QUESTION_NOTE
+from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread.background_writes import copied
+from amends.langgraph._thread.checkpoints import (
     FINAL_NOTE,
     SAGA_KEY,
-    GraphRunError,
     Thread,
     checkpoint_of,
     lost_node_error,
@@ -40,8 +42,6 @@ from amends.langgraph._thread import (
     next_superstep,
     recorded,
 )
-from amends.langgraph._turns import Turn
-from amends.langgraph._writes import copied
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Generator, Iterable

@@ -9,7 +9,7 @@ from traceback import walk_tb
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from amends.langgraph._records import node_of
+from amends.langgraph._tasks.records import node_of
 
 LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 

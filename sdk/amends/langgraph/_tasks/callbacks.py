@@ -25,8 +25,6 @@ from langgraph.pregel import Pregel
 from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel
 
-from amends.langgraph._attempts import Attempt, Position, ToolCall, are_parallel
-from amends.langgraph._executor import NodeRunner, Watchdog
 from amends.langgraph._internals import (
     CALL_COUNTER,
     DURABILITY_KEY,
@@ -43,8 +41,11 @@ from amends.langgraph._internals import (
     starting_call,
     triggers,
 )
-from amends.langgraph._questions import MAX_UNUSED_ANSWERS, Questions
-from amends.langgraph._reasons import (
+from amends.langgraph._tasks.attempts import Attempt, Position, ToolCall, are_parallel
+from amends.langgraph._tasks.questions import MAX_UNUSED_ANSWERS, Questions
+from amends.langgraph._tasks.records import Record, Records, node_of
+from amends.langgraph._tasks.retries import RetryInput, Runs
+from amends.langgraph._tasks.rollback_reasons import (
     CHANGED_INPUT,
     CHANGING,
     CUT_OFF,
@@ -66,10 +67,10 @@ from amends.langgraph._reasons import (
     VANISHED,
     dropped_error,
 )
-from amends.langgraph._records import Record, Records, node_of
-from amends.langgraph._retries import RetryInput, Runs
-from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
-from amends.langgraph._writes import Writes, copied
+from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread.background_writes import Writes, copied
+from amends.langgraph._thread.checkpoints import Thread, lost_node_error, lost_nodes, next_superstep
+from amends.langgraph._thread.deadlocks import NodeRunner, Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
     from datetime import timedelta
 
-    from amends.langgraph._thread import Thread
+    from amends.langgraph._thread.checkpoints import Thread
 
 TURN_NOTE, RELEASE_NOTE = "amends_turn", "amends_release"
 """Each has a turn and its run. The first adds the time of a renewal, and the second whether the graph was invoked."""

@@ -21,8 +21,8 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from pydantic import BaseModel
 
-from amends.errors import AmendsError
 from amends.langgraph._internals import routed_nodes, sent_nodes, triggers, waiting_tasks
+from amends.langgraph._thread import GraphRunError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Mapping
@@ -33,10 +33,6 @@ if TYPE_CHECKING:
 SAGA_KEY, FINAL_NOTE = "amends_saga_id", "amends_final"
 TAKEN_OVER = "another run has taken over the thread"
 MAX_EXACT_FLOAT = 2**53
-
-
-class GraphRunError(AmendsError):
-    """`run_graph` or a node did something that could make the saga's outcome false. The message says what to change."""
 
 
 class Thread:
