@@ -1,4 +1,4 @@
-"""Every name and format that the adapter uses and LangGraph does not document.
+"""Every private name, patch, frame access and matched text of LangGraph and LangChain that the adapter uses.
 
 The public API does not report which question gets an answer, an `interrupt()` whose exception is caught, a `@task` call
 that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control which calls resume.
@@ -11,16 +11,20 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context
+from copy import copy
+from dataclasses import fields, is_dataclass
 from inspect import currentframe
-from traceback import walk_stack
+from traceback import walk_stack, walk_tb
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID, uuid5
 
 import langgraph.types
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AIMessage
+from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels import BinaryOperatorAggregate, LastValue
 from langgraph.checkpoint.memory import InMemorySaver
@@ -33,15 +37,16 @@ from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 from langgraph.types import CachePolicy, Command, Interrupt, Send, interrupt
+from pydantic import BaseModel
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Mapping
+    from collections.abc import Callable, Container, Generator, Iterable, Mapping
 
-    from langgraph.checkpoint.base import CheckpointTuple
+    from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
     from langgraph.store.base import BaseStore
     from langgraph.types import StateSnapshot
 
-TASK_KEY = "langgraph_checkpoint_ns"
+TASK_KEY, CHECKPOINT_MAP_KEY = "langgraph_checkpoint_ns", "checkpoint_map"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
 INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
 NO_WRITES_CHANNEL = "__no_writes__"
@@ -50,6 +55,13 @@ RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
 CHECKPOINTER_KEY, DURABILITY_KEY = "__pregel_checkpointer", "__pregel_durability"
 COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
+MANAGED_KEYS = ("remaining_steps", "is_last_step")
+"""LangGraph computes these state keys again in each run."""
+OUT_OF_STEPS_REPLY = "Sorry, need more steps to process this request."
+"""`create_react_agent` documents that it ends with this message at the recursion limit, and raises nothing."""
+RETRY_TAG = "retry:attempt:"
+"""`with_retry` tags each run after the first with this prefix."""
+LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 
 
 class Unanswered(NamedTuple):
@@ -119,11 +131,42 @@ def hooks(
     }
 
 
+def current_config() -> RunnableConfig:
+    return var_child_runnable_config.get() or {}
+
+
+def current_run_id() -> UUID | None:
+    """Return the id of the current runnable."""
+    return getattr(current_config().get("callbacks"), "parent_run_id", None)
+
+
+@contextmanager
+def as_root_graph() -> Generator[None]:
+    """Hide the config of a node that calls `run_graph`. LangGraph would store the run on that node's thread."""
+    token = var_child_runnable_config.set({"callbacks": (var_child_runnable_config.get() or {}).get("callbacks")})
+    try:
+        yield
+    finally:
+        var_child_runnable_config.reset(token)
+
+
 def starting_call() -> Mapping[str, Any]:
     """Return the variables of the method that reports the start of a runnable. Call this in `on_chain_start`."""
     frames = (frame for frame, _ in walk_stack(currentframe()))
     callbacks = ("amends.langgraph.", "langchain_core.callbacks.")
     return next(each.f_locals for each in frames if not each.f_globals.get("__name__", "").startswith(callbacks))
+
+
+def user_frames(error: BaseException | None) -> list[bool]:
+    """Return, for each frame that an exception has passed, whether it is the user's code. The innermost is first."""
+    frames = walk_tb(None if error is None else error.__traceback__)
+    return [frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame, _ in frames][::-1]
+
+
+def is_detached_interrupt(error: BaseException) -> bool:
+    """Whether `interrupt()` has failed because it ran without its node's config."""
+    codes = (frame.f_code for frame, _ in walk_tb(error.__traceback__))
+    return isinstance(error, KeyError | RuntimeError) and interrupt.__code__ in list(codes)[-2:]
 
 
 class _ResumesOwnCall(NamedTuple):
@@ -133,7 +176,7 @@ class _ResumesOwnCall(NamedTuple):
 
     def __bool__(self) -> bool:
         loop = cast("Any", currentframe()).f_back.f_locals["self"]
-        stored, parents = loop.checkpoint_metadata, loop.config["configurable"]["checkpoint_map"]
+        stored, parents = loop.checkpoint_metadata, loop.config["configurable"][CHECKPOINT_MAP_KEY]
         # A checkpoint of `update_state` keeps the parents, and names no caller.
         return bool(stored.get("parents") == parents and stored.get(CALLER_KEY, self.caller) == self.caller)
 
@@ -165,7 +208,34 @@ def map_writes(config: Any, function: Callable[[Any], Any]) -> None:
     config["configurable"]["__pregel_send"] = mapped
 
 
-def input_keys(runnable: Any) -> Container[object] | None:
+def with_methods(saver: BaseCheckpointSaver[Any], **methods: object) -> BaseCheckpointSaver[Any]:
+    """Return a shallow copy of a checkpointer in which these functions replace its methods."""
+    patched = copy(saver)
+    vars(patched).update(methods)
+    return patched
+
+
+def is_out_of_steps(result: object) -> bool:
+    match result:
+        case {"messages": [AIMessage(content=content)]}:
+            return content == OUT_OF_STEPS_REPLY
+        case _:
+            return False
+
+
+def effective_input(state: object, runnable: object) -> object:
+    """Return an input without the keys that LangGraph computes or ignores."""
+    if isinstance(state, BaseModel):
+        state = dict(state)
+    elif is_dataclass(state):
+        state = {each.name: getattr(state, each.name) for each in fields(state)}
+    elif not isinstance(state, dict):
+        return state
+    keys, items = _input_keys(runnable), cast("dict[object, object]", state).items()
+    return {key: value for key, value in items if key not in MANAGED_KEYS and (keys is None or key in keys)}
+
+
+def _input_keys(runnable: Any) -> Container[object] | None:
     """Return the keys that a `StateGraph` takes from its input, or None if the runnable may take any."""
     if not isinstance(cast("object", runnable), CompiledStateGraph):
         return None

@@ -42,6 +42,7 @@ log = logging.getLogger("amends.langgraph")
 REQUIRED_KEY, COMMIT_KEY, LOST_KEY = "amends_required_steps", "amends_commit", "amends_lost_steps"
 
 
+# A checkpoint that holds a `GraphRun` names this module, so the class must stay here.
 @dataclass(frozen=True, slots=True)
 class GraphRun:
     """The result of `run_graph`.
@@ -183,7 +184,7 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
     await invocation.prepare()
     await invocation.remember(REQUIRED_KEY, ending.required_steps)
     await invocation.remember(COMMIT_KEY, ending.options)
-    await invocation.remember(LOST_KEY, sorted(saga.tasks.lost))
+    await invocation.remember(LOST_KEY, sorted(saga.tasks.steps.lost))
     token = CURRENT.set(saga)
     try:
         with suppress(GraphDrained):
@@ -193,12 +194,12 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
             if invocation.is_new and await invocation.thread.inputs():
                 return error  # the input is invalid, and the saga takes no other
             raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
-        if not (saga.failures or saga.tasks.errors or saga.outcome):
+        if not (saga.failures or saga.tasks.state.errors or saga.outcome):
             await invocation.refuse_invalid_answer(error)
         return next(iter(saga.failures.values()), error) if isinstance(error, GraphRunError) else error
     finally:
         CURRENT.reset(token)
-    if (hidden := next(iter([*saga.failures.values(), *saga.tasks.errors.values()]), None)) is not None:
+    if (hidden := next(iter([*saga.failures.values(), *saga.tasks.state.errors.values()]), None)) is not None:
         await saga.note_failure(describe(hidden))
     if hidden is not None or saga.outcome is not None:
         return hidden
@@ -217,7 +218,7 @@ async def _roll_back(saga: GraphSaga, error: Exception) -> None:
 async def _check_end(saga: GraphSaga, invocation: Invocation, state: StateSnapshot) -> GraphRunError | None:
     """Return an error if the graph has ended without some of its work."""
     await invocation.check_tasks(state)
-    return await saga.tasks.unfinished() or await saga.check_claims(checkpoint_of(state.config) or "")
+    return await saga.tasks.steps.unfinished() or await saga.check_claims(checkpoint_of(state.config) or "")
 
 
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
@@ -225,8 +226,8 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     if not await invocation.owns_thread():
         return GraphRunError(TAKEN_OVER)
     state = await invocation.state()
-    if saga.tasks.lost:
-        return dropped_error(saga.tasks.lost)
+    if saga.tasks.steps.lost:
+        return dropped_error(saga.tasks.steps.lost)
     if unknown := await invocation.unknown_nodes():
         return GraphRunError(UNKNOWN.format(", ".join(sorted(unknown))))
     paused = state.tasks or saga.tasks.at_breakpoint or invocation.stays_paused  # no task follows the last node
@@ -238,7 +239,7 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     if paused or saga.outcome is not None:
         return None
     done = {each.step for each in found.intents if each.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
-    if missing := [step for step in ending.required_steps if saga.tasks.name_step(step) not in done]:
+    if missing := [step for step in ending.required_steps if saga.tasks.steps.name_step(step) not in done]:
         return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
     values = invocation.values(await invocation.choose_final(state))
     try:

@@ -57,8 +57,8 @@ class GraphSaga(AttachedSaga):
         for reason in await self._thread.notes(FAILURE_NOTE):
             await self.abort(reason)
             return
-        self.tasks.lost = lost & self.effects
-        await self.tasks.recall(self.effects)
+        self.tasks.steps.lost = lost & self.effects
+        await self.tasks.steps.recall(self.effects)
 
     async def note_failure(self, reason: str) -> None:
         """Record that the saga must roll back, in case the coordinator cannot be told."""
@@ -66,7 +66,7 @@ class GraphSaga(AttachedSaga):
 
     async def check_claims(self, checkpoint_id: str) -> GraphRunError | None:
         """Return an error that names each step with an effect that the final checkpoint does not descend from."""
-        steps, in_flight = await self.tasks.unclaimed(checkpoint_id)
+        steps, in_flight = await self.tasks.steps.unclaimed(checkpoint_id)
         actions = [each for each in (await self.read()).intents if each.direction == DIRECTION_ACTION]
         rejected = {each.step for each in actions if each.state == Intent.STATE_REJECTED}
         dropped = (in_flight | (steps & {each.step for each in actions})) - rejected
@@ -120,32 +120,32 @@ class GraphSaga(AttachedSaga):
         self._running()
         send = partial(super().call, method=method, request=request, **options)
         if not options.get("read_only"):
-            return await self._act(name, self.tasks.call_key(name), send)
+            return await self._act(name, self.tasks.steps.call_key(name), send)
         read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
-        key = self.tasks.call_key(f"{name} {self._thread.digest([read.method, read.request.value])}")
-        name = await self.tasks.watchdog.guard(self.tasks.name_read(self.tasks.name_step(name, key), key))
+        key = self.tasks.steps.call_key(f"{name} {self._thread.digest([read.method, read.request.value])}")
+        name = await self.tasks.watchdog.guard(self.tasks.steps.name_read(self.tasks.steps.name_step(name, key), key))
         return await self._send(name, key, send)
 
     async def _act(self, step: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
-        name, guard = self.tasks.name_step(step, key), self.tasks.watchdog.guard
-        attempt = await guard(self.tasks.request(name))
+        name, guard = self.tasks.steps.name_step(step, key), self.tasks.watchdog.guard
+        attempt = await guard(self.tasks.steps.request(name))
         try:
             result = await self._send(name, key, send)
         except StepNameInUseError:
-            if not self.tasks.is_rejected(name, key):
+            if not self.tasks.steps.is_rejected(name, key):
                 raise
-            self.tasks.discard(name)
+            self.tasks.steps.discard(name)
             return await self._act(step, f"{key}+", send)  # the rejected request had no effect, so it may change
-        await guard(self.tasks.claim(name, attempt))
+        await guard(self.tasks.steps.claim(name, attempt))
         return result
 
     async def _send(self, name: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
         try:
             return await send(name)
         except (StepRejected, SagaNotRunningError) as error:
-            self.tasks.discard(name)
+            self.tasks.steps.discard(name)
             if isinstance(error, StepRejected):
-                await self.tasks.watchdog.guard(self.tasks.note_rejection(name, key))
+                await self.tasks.watchdog.guard(self.tasks.steps.note_rejection(name, key))
             raise
 
     def _required(self, name: str, request: Callable[[], Awaitable[Any]]) -> Any:

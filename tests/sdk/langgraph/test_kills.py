@@ -5,7 +5,8 @@ import sys
 import pytest
 
 from amends.langgraph._resumes import lease
-from amends.langgraph._tasks.callbacks import CLAIM_NOTE, Tasks
+from amends.langgraph._tasks.callbacks import Tasks
+from amends.langgraph._tasks.run_state import CLAIM_NOTE
 from amends.langgraph._thread.checkpoints import Thread
 from tests.sdk.langgraph import killed
 from tests.sdk.langgraph.nodes import buys

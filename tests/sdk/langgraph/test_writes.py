@@ -11,7 +11,7 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, Overwrite, RetryPolicy, interrupt
 
-from amends.langgraph._tasks.callbacks import PASSED_NOTE
+from amends.langgraph._tasks.run_state import PASSED_NOTE
 from tests.sdk.langgraph.nodes import asks, buys
 from tests.sdk.langgraph.test_state import Loose, chain
 from tests.sdk.langgraph.test_threads import YES

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import uuid4
 
 from langchain_core.messages import BaseMessage
-from langchain_core.runnables.config import merge_configs, var_child_runnable_config
+from langchain_core.runnables.config import merge_configs
 from langgraph.channels import UntrackedValue
 from langgraph.errors import is_invalid_resume
 from langgraph.pregel import Pregel
@@ -19,6 +19,7 @@ from amends.errors import SagaNotFoundError
 from amends.langgraph._internals import (
     CHECKPOINTER_KEY,
     RESUME_CHANNEL,
+    as_root_graph,
     command_writes,
     handler_questions,
     hooks,
@@ -28,8 +29,9 @@ from amends.langgraph._internals import (
 )
 from amends.langgraph._resumes.lease import Turn
 from amends.langgraph._resumes.state_edits import Edits
-from amends.langgraph._tasks.callbacks import PASSED_NOTE, Tasks
+from amends.langgraph._tasks.callbacks import Tasks
 from amends.langgraph._tasks.questions import ACCEPTED_NOTE, QUESTION_NOTE
+from amends.langgraph._tasks.run_state import PASSED_NOTE
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.background_writes import copied
 from amends.langgraph._thread.checkpoints import (
@@ -44,7 +46,7 @@ from amends.langgraph._thread.checkpoints import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Generator, Iterable
+    from collections.abc import AsyncGenerator, Iterable
     from datetime import timedelta
 
     from langchain_core.runnables import RunnableConfig
@@ -101,7 +103,7 @@ class Invocation:
         self._breakpoints = set[str]()
         self._returning: _Pause | None = None
         self._own: CheckpointTuple | None = None
-        with _as_root_graph():
+        with as_root_graph():
             self._merged = merge_configs(graph.config, config)
         self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
         self._turn, self._edits = Turn(self.thread), Edits(graph, self.thread, saga_id, options.get("interrupt_before"))
@@ -327,20 +329,20 @@ class Invocation:
         answers = {key: self._fresh.get(each.slot, each.value) for key, each in stored.items()}  # keeps a tuple a tuple
         # Only a resume without an answer, from a caller who has seen the questions, lets a node withdraw its question.
         withdraws = self._is_returned and all(each.id not in answers for each in self._pending)
-        await tasks.questions.recall(self.thread, answers, list(self._fresh), () if withdraws else self._pending)
+        await tasks.state.questions.recall(self.thread, answers, list(self._fresh), () if withdraws else self._pending)
         ours: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
         options = {**self._options, "durability": "async"}  # each task waits for its checkpoint in `Writes`
         channels = cast("Any", self._graph).channels
         if untracked := [key for key in self._graph.stream_channels_list if isinstance(channels[key], UntrackedValue)]:
             options |= {"output_keys": untracked, "stream_mode": "values", "version": "v1"}
-        ours["configurable"] = {**configurable, CHECKPOINTER_KEY: tasks.writes.watch(self.thread.saver)}
-        with _as_root_graph(), tasks.following():
+        ours["configurable"] = {**configurable, CHECKPOINTER_KEY: tasks.state.writes.watch(self.thread.saver)}
+        with as_root_graph(), tasks.following():
             hooked = hooks(tasks.on_question, tasks.on_call, self._graph.store)
             config = merge_configs({"configurable": hooked}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
             config["configurable"] |= await self._starting_point()
             output = await cast("Any", self._graph).ainvoke(_copy_input(self._input), config, **options)
-        tasks.writes.check()
+        tasks.state.writes.check()
         self._untracked = {key: output[key] for key in untracked if key in (output or ())}
 
     async def _starting_point(self) -> dict[str, str]:
@@ -519,16 +521,6 @@ class Invocation:
 
     async def _count_updates(self, checkpoint_id: str | None) -> int:
         return len(command_writes(await self.thread.get("", checkpoint_id)))
-
-
-@contextmanager
-def _as_root_graph() -> Generator[None]:
-    """Hide the config of a node that calls `run_graph`. LangGraph would store the run on that node's thread."""
-    token = var_child_runnable_config.set({"callbacks": (var_child_runnable_config.get() or {}).get("callbacks")})
-    try:
-        yield
-    finally:
-        var_child_runnable_config.reset(token)
 
 
 def _copy_input(given: Any) -> object:

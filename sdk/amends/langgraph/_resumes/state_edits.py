@@ -21,8 +21,8 @@ from amends.langgraph._internals import (
     update_pairs,
     waiting_tasks,
 )
-from amends.langgraph._tasks.callbacks import CLAIM_NOTE
 from amends.langgraph._tasks.records import Record, node_of
+from amends.langgraph._tasks.run_state import CLAIM_NOTE
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.checkpoints import checkpoint_of
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import count
-from traceback import walk_tb
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from amends.langgraph._internals import user_frames
 from amends.langgraph._tasks.records import node_of
-
-LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
 
 
 class Position(NamedTuple):
@@ -100,9 +98,7 @@ class Attempt:
     @property
     def is_caught(self) -> bool:
         """Whether `error` has since been raised in the user's code. LangGraph drops it if nobody awaits the task."""
-        frames = [frame for frame, _ in walk_tb(None if self.error is None else self.error.__traceback__)]
-        later = frames[: max(len(frames) - self.frames, 0)]
-        return any(frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame in later)
+        return any(user_frames(self.error)[self.frames :])
 
     def key(self, digest: str) -> str:
         """Name the next question or read with this digest. A restarted task gets the same names."""

@@ -6,26 +6,42 @@ the failed run count only if the new run calls them too.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from langchain_core.runnables import RunnableWithFallbacks
 from langchain_core.runnables.retry import RunnableRetry
 from langgraph.errors import GraphInterrupt
 
+from amends.langgraph._internals import RETRY_TAG, effective_input
+
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator, Mapping
     from uuid import UUID
 
-RETRY_TAG = "retry:attempt:"
-"""`with_retry` tags each run after the first with this prefix."""
+    from amends.langgraph._thread.checkpoints import Thread
 
 
-class RetryInput(NamedTuple):
-    """The input object that all tries of a job share, with its checksums at the start of one try."""
+class RetryInputs:
+    """Finds changes in place to the input object that all tries of a job share."""
 
-    job: object
-    state: object
-    checksums: dict[object, int]
+    def __init__(self, thread: Thread) -> None:
+        self._thread = thread
+        self._tries: dict[UUID, tuple[object, object, dict[object, int]]] = {}
+        self._mutated: dict[object, set[object]] = {}
+
+    def keep(self, run_id: UUID, job: object, state: Any) -> None:
+        """Remember the checksums of an input at the start of a try."""
+        self._tries[run_id] = job, state, self._thread.checksums(effective_input(state, None))
+
+    def changed_twice(self, run_id: UUID, error: BaseException | None) -> bool:
+        """End a try. Return whether it changed a key on top of a failed try's change, which may then count twice."""
+        job, state, before = self._tries.pop(run_id, (None, None, None))
+        if before is None or (error is None and job not in self._mutated):
+            return False
+        keys = {key for key, _ in self._thread.checksums(effective_input(state, None)).items() ^ before.items()}
+        repeated = keys & self._mutated.setdefault(job, set())
+        self._mutated[job] |= keys
+        return bool(repeated)
 
 
 class Runs:

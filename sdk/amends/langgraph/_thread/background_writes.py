@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import contextmanager
-from copy import copy, deepcopy
+from copy import deepcopy
 from functools import wraps
 from typing import TYPE_CHECKING, Any, cast
 
 from langgraph.checkpoint.base import TranscriptConflictError
 
+from amends.langgraph._internals import with_methods
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.checkpoints import Thread
 
@@ -64,10 +65,8 @@ class Writes:
         def with_allowlist(allowed: Any) -> object:
             return self.watch(saver.with_allowlist(allowed))
 
-        watched = copy(saver)
-        vars(watched).update(get_tuple=get_tuple, aget_tuple=aget_tuple, with_allowlist=with_allowlist)
-        vars(watched).update(put=put, aput=aput, aput_writes=aput_writes)
-        return watched
+        writers = {"put": put, "aput": aput, "aput_writes": aput_writes}
+        return with_methods(saver, get_tuple=get_tuple, aget_tuple=aget_tuple, with_allowlist=with_allowlist, **writers)
 
     def check(self) -> None:
         """Raise the error of a failed write. LangGraph drops it if a subgraph pauses."""

@@ -1,0 +1,88 @@
+"""The state that the checks of one run share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+from uuid import UUID, uuid4
+
+from amends.langgraph._tasks.attempts import Attempt, ToolCall
+from amends.langgraph._tasks.questions import Questions
+from amends.langgraph._tasks.records import Records, node_of
+from amends.langgraph._tasks.retries import Runs
+from amends.langgraph._tasks.rollback_reasons import UNANSWERED
+from amends.langgraph._thread import GraphRunError
+from amends.langgraph._thread.background_writes import Writes
+from amends.langgraph._thread.checkpoints import Thread
+
+STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
+PLAIN_NOTE, READ_NOTE, REJECTED_NOTE = "amends_plain_answer", "amends_read", "amends_rejected"
+RETRIED_NOTE, TRIES_NOTE = "amends_retried", "amends_tries"
+INPUT_NOTE, USED_NOTE, STOPPED_NOTE = "amends_subgraph_input", "amends_used_input", "amends_stopped_input"
+
+ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
+"""Set when `interrupt()` raises. Later code of the same function sees it, and parallel code does not."""
+
+
+class RunState:
+    """What one run knows about its tasks. Sync nodes and tools use it from their threads.
+
+    Attributes:
+        attempts: The attempt in which each runnable or tool runs, by run id.
+        errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
+        notes: Whether the checkpointer has each note, by kind and value.
+    """
+
+    def __init__(self, thread: Thread, on_note: Callable[[], None]) -> None:
+        self.thread, self._on_note, self._storing_notes = thread, on_note, asyncio.Lock()
+        self.questions, self.writes = Questions(self.note), Writes(thread)
+        self.tree, self.records = Runs(), Records()
+        self.attempts: dict[UUID | None, Attempt] = {}
+        self.tool_calls: dict[UUID | None, ToolCall] = {}
+        self.errors: dict[str, GraphRunError] = {}
+        self.notes: dict[tuple[str, tuple[object, ...]], bool] = {}
+
+    def enter(self, run_id: UUID, parent: UUID | None, attempt: Attempt | None, own: ToolCall | None = None) -> None:
+        """Add a run to its attempt. It belongs to its parent's tool call, unless it has its `own`."""
+        if attempt is not None:
+            self.attempts[run_id] = attempt
+            self.tree.add(run_id, parent)
+            if (tool_call := own or self.tool_calls.get(parent)) and attempt.run_id != run_id:
+                self.tool_calls[run_id] = tool_call
+
+    def refuse(self, attempt: Attempt, reason: str) -> GraphRunError:
+        """Return an error that fails the attempt and its retries, even if the user's code catches it."""
+        return self.errors.setdefault(attempt.task, GraphRunError(reason.format(node_of(attempt.task))))
+
+    def check_not_asked(self) -> None:
+        if (asked := ASKED.get()) is not None:
+            raise self.refuse(asked, UNANSWERED)
+
+    def digest(self, value: object) -> str:
+        try:
+            return self.thread.digest(value, stored=False)
+        except Exception:  # noqa: BLE001 - LangGraph does not store arguments, so they can be any object
+            return uuid4().hex  # nothing shows that it equals another value
+
+    def note(self, kind: str, *value: object) -> None:
+        if not self.notes.setdefault((kind, value), False):
+            self._on_note()
+
+    def noted(self, kind: str) -> list[tuple[Any, ...]]:
+        return [value for each, value in self.notes.copy() if each == kind]
+
+    async def recall_notes(self) -> None:
+        for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE, RETRIED_NOTE, TRIES_NOTE):
+            self.notes |= {(kind, tuple(value)): True for value in await self.thread.notes(kind)}
+
+    async def store_notes(self) -> None:
+        """Store the questions, the plain answers that nodes gave, and the supersteps that subgraphs have entered.
+
+        A crash at any other superstep may have come at a breakpoint.
+        """
+        async with self._storing_notes:  # otherwise each parallel task would store the notes of all the others
+            for kind, value in [note for note, stored in self.notes.copy().items() if not stored]:
+                await self.thread.note(kind, str(value), list(value))
+                self.notes[kind, value] = True

@@ -1,0 +1,228 @@
+"""Tracks each step from its name and request to the `Record` of the attempt that claims it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from itertools import pairwise
+from uuid import UUID, uuid4
+
+from langgraph.errors import ParentCommand
+
+from amends.langgraph._internals import CHECKPOINT_MAP_KEY, current_config, current_run_id
+from amends.langgraph._tasks.attempts import Attempt, Position, ToolCall, are_parallel
+from amends.langgraph._tasks.records import Record, node_of
+from amends.langgraph._tasks.rollback_reasons import DETACHED, REPEATED, dropped_error
+from amends.langgraph._tasks.run_state import CLAIM_NOTE, COMMIT_NOTE, READ_NOTE, REJECTED_NOTE, STEP_NOTE, RunState
+from amends.langgraph._tasks.subgraphs import Subgraphs
+from amends.langgraph._thread import GraphRunError
+
+
+class StepClaims:
+    """The requests and claims of all runs of one saga.
+
+    Attributes:
+        lost: The steps that the graph must request again, because their checkpoints are gone.
+        ended: The attempts whose records are not stored yet.
+    """
+
+    def __init__(self, state: RunState, subgraphs: Subgraphs) -> None:
+        self._state, self._subgraphs, self._storing = state, subgraphs, asyncio.Lock()
+        self._thread, self._tree, self._records = state.thread, state.tree, state.records
+        self.lost, self._unsent = set[str](), set[str]()
+        self.ended: list[Attempt] = []
+        self._holders: dict[str, set[UUID | None]] = {}
+        self._paths: dict[str, list[Position]] = {}
+        self._requesters: dict[str, set[str]] = {}
+
+    async def recall(self, effects: set[str]) -> None:
+        """Read what earlier runs requested and claimed."""
+        await self._state.recall_notes()
+        for step, path in await self._read():
+            self.lost.discard(step)
+            if step in effects:
+                self._requesters.setdefault(step, set()).update(path.values())
+            else:
+                self._unsent.add(step)
+
+    def call_key(self, label: str) -> str:
+        """Name the current task's next call with this label. A restarted task gets the same names."""
+        attempt = self._state.attempts.get(run_id := current_run_id())
+        tool_call = self._state.tool_calls.get(run_id, ToolCall())
+        return attempt.key(f"{label} {tool_call.digest}") if attempt else uuid4().hex
+
+    def name_step(self, step: str, key: str | None = None) -> str:
+        """Return the name for a call. It gets a suffix if another call was rejected, so that the step runs again."""
+        rejected = self._state.noted(REJECTED_NOTE)
+        name = step
+        while (name, key) not in rejected and any(each == name for each, _ in rejected):
+            name = f"{step[:47]}_{self._state.digest(name)}"
+        return name
+
+    async def note_rejection(self, step: str, key: str) -> None:
+        """Record which call was rejected. Only a restart of that call gets the same rejection."""
+        self._state.note(REJECTED_NOTE, step, key)
+        await self._state.store_notes()
+
+    def is_rejected(self, step: str, key: str) -> bool:
+        """Whether this call was rejected under this name before a restart."""
+        return (REJECTED_NOTE, (step, key)) in self._state.notes
+
+    async def name_read(self, step: str, key: str) -> str:
+        """Return the name for a read-only call. Each call after the first gets a suffix, so that it reads again."""
+        await self._thread.note(READ_NOTE, step, [step, key])
+        return step if [step, key] in await self._thread.notes(READ_NOTE) else f"{step[:47]}_{self._state.digest(key)}"
+
+    async def request(self, step: str) -> Attempt:
+        """Record that the current task is about to request a step."""
+        attempt, path = self._locate(step)
+        self._state.check_not_asked()
+        self._subgraphs.use_inputs(attempt)
+        other, self._paths[step] = self._paths.get(step, path), path
+        if are_parallel(path, other) and all(map(self._tree.counts, self._holders.get(step, ()))):
+            raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
+        # A `@task` shares its caller's checkpoint, and the caller stands for it here.
+        places = {each.checkpoint_id: each.task for each in reversed(path)}
+        self._requesters[step] = set(places.values())
+        self.lost.discard(step)
+        self._state.writes.check()
+        await self._thread.note(STEP_NOTE, f"{step} {places}", [step, places])
+        if any(step not in claimed for claimed in await self._thread.notes(COMMIT_NOTE)):
+            raise GraphRunError(f"another run has ended the graph without step {step!r}")
+        return attempt
+
+    async def claim(self, step: str, attempt: Attempt) -> None:
+        """Give a step to the attempt that got its result, unless the graph has come back to the step's name."""
+        attempt.steps[step] = current_run_id()
+        runs = {*(each.run_id for each in attempt.nesting), *self._tree.path(current_run_id())}
+        # Only the retry of a runnable that has failed may repeat a step of this run.
+        earlier, self._holders[step] = self._holders.get(step), runs
+        if (earlier and earlier.isdisjoint(self._tree.failed.copy())) or await self._is_finished(step, attempt):
+            raise self._state.refuse(attempt, REPEATED.format(step))
+
+    def discard(self, step: str) -> None:
+        """Forget a step that had no effect."""
+        self._requesters.pop(step, None)
+
+    async def unclaimed(self, checkpoint_id: str) -> tuple[set[str], set[str]]:
+        """Return the requested steps that the final checkpoint does not claim, and those of them that may be in flight.
+
+        A request stores its note and then looks for the commit's note. The commit does the opposite. So a concurrent
+        run cannot add a step between this check and the commit.
+        """
+        claimed = await self._claims_of("", checkpoint_id)
+        await self._thread.note(COMMIT_NOTE, checkpoint_id, sorted(claimed))
+        steps = {step for step, _ in await self._read()} - claimed
+        return steps, steps - self._unsent
+
+    async def unfinished(self) -> GraphRunError | None:
+        """Return an error if the graph has ended although a task left work unfinished."""
+        await self._read()
+        return self.unfinished_before(math.inf)
+
+    def unfinished_before(self, before: float) -> GraphRunError | None:
+        return next(map(GraphRunError, self._records.unfinished(before)), None)
+
+    async def store(self) -> None:
+        """Store the records of the attempts that have ended, before LangGraph stores their results."""
+        await self._state.store_notes()
+        async with self._storing:
+            while self.ended:
+                await self._store(self.ended.pop(0))
+
+    async def _is_finished(self, step: str, attempt: Attempt) -> bool:
+        """Whether a task that has succeeded, in any run, claims the step and leads to this attempt."""
+        own = {each.task for each in attempt.nesting}
+        if any(self._records.finished_calls(self._calls(each), step) - own for each in attempt.nesting):
+            return True
+        if not (holders := self._records.finished_with(step) - own):
+            return False
+        earlier = await self._requesters_of("", self._paths[step][0].checkpoint_id)
+        for caller, each in pairwise(attempt.nesting):
+            earlier |= {node.task for node in caller.nodes(each.parent_run_id) if node.superstep < each.superstep}
+        for namespace, checkpoint_id in [resumed for each in attempt.nesting for resumed in self._resumed(each)]:
+            earlier |= await self._requesters_of(namespace, checkpoint_id)
+        return bool(holders & earlier)
+
+    def _calls(self, attempt: Attempt) -> dict[str, str]:
+        """Return the attempt's `@task` calls, without those that a retry or a fallback has replaced."""
+        calls = attempt.calls.copy()
+        return {task: each for task, each in calls.items() if self._tree.counts(attempt.sources.get(task))}
+
+    def _resumed(self, attempt: Attempt) -> list[tuple[str, str]]:
+        """Return the checkpoints that the attempt has resumed, without those of a runnable that was replaced."""
+        return [each for each in attempt.resumed if self._tree.counts(attempt.sources.get(each[0]))]
+
+    def _locate(self, step: str) -> tuple[Attempt, list[Position]]:
+        run_id, address = current_run_id(), current_config().get("configurable", {})
+        if (attempt := self._state.attempts.get(run_id)) is None or str(address.get("thread_id")) != self._thread.id:
+            raise GraphRunError(DETACHED.format(f"step {step!r}"))
+        checkpoints: dict[str, str] = address[CHECKPOINT_MAP_KEY]
+        # A retried caller gives its `@task` calls new ids. Those are not parallel to the calls of its earlier attempt.
+        path = [
+            Position(checkpoints[each.graph], each.superstep if each.arguments is None else each.parent, each.task)
+            for each in attempt.nesting
+        ]
+        if run_id in self._state.tool_calls:  # the tool calls of one message share a task
+            path.append(Position("", attempt.run_id, self._state.tool_calls[run_id].id))
+        return attempt, path
+
+    async def _store(self, attempt: Attempt) -> None:
+        children = {task: each.number for task, each in attempt.children.items() if task not in attempt.calls}
+        steps = {step for step, run_id in attempt.steps.items() if self._tree.counts(run_id)}
+        kept = (task for task in children if self._tree.counts(attempt.children[task].run_id))
+        steps = steps.union(*map(self._records.claimed_by, kept))
+        for namespace, checkpoint_id in self._resumed(attempt):
+            steps |= await self._claims_of(namespace, checkpoint_id)
+        attempt.number = 1 + max((each.number for each in self._records.last(attempt.task)), default=0)
+        inherited = (
+            reason for task in children for each in self._records.last(task) for reason in self._records.reasons(each)
+        )
+        refusals = [str(self._state.errors[task]) for task in (attempt.task, "") if task in self._state.errors]
+        skipped = self._subgraphs.skipped(attempt)
+        record = Record(
+            attempt.task,
+            attempt.number,
+            sorted(steps),
+            [attempt.nesting[0].superstep, attempt.superstep],
+            attempt.arguments,
+            not isinstance(attempt.error, ParentCommand | None),
+            self._calls(attempt),
+            [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
+            children,
+            [*refusals, *attempt.unfinished.values(), *inherited, *[each async for each in skipped]],
+            attempt.has_goto or attempt.error is not None,
+        )
+        self._records.add(record)
+        await self._thread.note(CLAIM_NOTE, str(attempt.run_id), list(record))
+        if not record.failed and (error := self._fault(attempt, record)):
+            self._state.errors[attempt.task] = error
+            raise error
+
+    def _fault(self, attempt: Attempt, record: Record) -> GraphRunError | None:
+        if record.unfinished:
+            return GraphRunError(record.unfinished[0])
+        calls_have_ended = all(map(self._records.last, attempt.calls))
+        if attempt.error is not None or not calls_have_ended:
+            return None
+        requested = {step for step, tasks in self._requesters.items() if attempt.task in tasks}
+        dropped = requested - self._records.claims(record)
+        return dropped_error(dropped) if dropped else None
+
+    async def _claims_of(self, namespace: str, checkpoint_id: str) -> set[str]:
+        return set[str]().union(*map(self._records.claimed_by, await self._requesters_of(namespace, checkpoint_id)))
+
+    async def _requesters_of(self, namespace: str, checkpoint_id: str) -> set[str]:
+        """Return the tasks that requested a step, and ran from a checkpoint or from its ancestors.
+
+        A task does not count if `update_state` has discarded its result and scheduled its node again.
+        """
+        restarted = await self._thread.restarted_nodes(namespace, checkpoint_id)
+        places = (place for _, path in await self._read() for place in path.items())
+        return {task for start, task in places if start in restarted and node_of(task) not in restarted[start]}
+
+    async def _read(self) -> list[tuple[str, dict[str, str]]]:
+        """Refresh the records. Return each requested step with the checkpoints and tasks that lead to it."""
+        for record in map(Record._make, await self._thread.notes(CLAIM_NOTE)):
+            self._records.add(record)
+        return await self._thread.notes(STEP_NOTE)

@@ -1,0 +1,140 @@
+"""Finds the inputs, answers and nodes that a subgraph or a `@task` loses when it resumes or ends early."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Mapping
+from typing import Any
+from uuid import UUID
+
+from langgraph.constants import END
+from langgraph.errors import GraphDrained, GraphInterrupt, GraphRecursionError, ParentCommand
+
+from amends.langgraph._internals import skip_calls, triggers
+from amends.langgraph._tasks import rollback_reasons as reasons
+from amends.langgraph._tasks.attempts import Attempt
+from amends.langgraph._tasks.records import node_of
+from amends.langgraph._tasks.run_state import (
+    INPUT_NOTE,
+    PASSED_NOTE,
+    RETRIED_NOTE,
+    STOPPED_NOTE,
+    TRIES_NOTE,
+    USED_NOTE,
+    RunState,
+)
+from amends.langgraph._thread.checkpoints import lost_node_error, lost_nodes, next_superstep
+
+
+class Subgraphs:
+    """The subgraph and `@task` calls of one run."""
+
+    def __init__(self, state: RunState) -> None:
+        self._state, self._thread, self._records = state, state.thread, state.records
+        self._callers: dict[str, Attempt] = {}
+
+    def begin_node(self, caller: Attempt, attempt: Attempt) -> None:
+        self.use_namespace(caller, attempt.graph)
+        caller.subgraphs.add(attempt.parent_run_id)
+        if (digest := caller.inputs.get(attempt.parent_run_id)) is not None:
+            self._state.note(INPUT_NOTE, caller.task, attempt.graph, digest)
+        self._state.note(PASSED_NOTE, attempt.graph, attempt.superstep)
+
+    def note_pause(self, attempt: Attempt, run_id: UUID, error: GraphInterrupt) -> None:
+        if run_id in attempt.inputs and not error.args[0]:  # a subgraph has stopped at a breakpoint
+            self._state.note(STOPPED_NOTE, attempt.task, attempt.inputs[run_id])
+        if run_id in attempt.inputs and not all(map(self._state.tree.counts, attempt.inputs.copy())):
+            self._state.note(TRIES_NOTE, attempt.task, attempt.subgraphs_before, len(attempt.inputs), not error.args[0])
+
+    def use_namespace(self, caller: Attempt, namespace: str) -> None:
+        """Refuse a namespace that another task still needs. With `checkpointer=True`, it has no task ids."""
+        other, self._callers[namespace] = self._callers.get(namespace, caller), caller
+        is_live = other.run_id in self._state.attempts or isinstance(other.error, GraphInterrupt)
+        if other.task != caller.task and is_live and other.nesting[0].superstep == caller.nesting[0].superstep:
+            raise self._state.refuse(caller, reasons.SHARED)
+
+    def use_inputs(self, attempt: Attempt) -> None:
+        """Note that a question or a step depends on the input of each `@task` and subgraph around it."""
+        for each in attempt.nesting:
+            if error := self._state.errors.get(each.task):
+                raise error
+            if each.parent is not None:
+                if each.graph in each.parent.changed:
+                    raise self._state.refuse(each.parent, reasons.CHANGED_INPUT)
+                self._state.note(USED_NOTE, each.parent.task, each.graph if each.arguments is None else each.task)
+
+    def check_input(self, caller: Attempt, namespace: str, run_id: UUID | None) -> None:
+        """Refuse a new input for a resumed subgraph once it has a question or a step. LangGraph would ignore it."""
+        if run_id not in caller.inputs:
+            return
+        call = (caller.task, namespace)
+        earlier = {value[2] for value in self._state.noted(INPUT_NOTE) if value[:2] == call}
+        if earlier - {caller.inputs[run_id]}:
+            caller.changed.add(namespace)
+            if (USED_NOTE, call) in self._state.notes:
+                raise self._state.refuse(caller, reasons.CHANGED_INPUT)
+
+    def skip_failed_calls(self, task: str, call: Mapping[str, Any], counter: str) -> int:
+        """Make a resumed task continue the subgraphs or `@task` calls of its last retry. Return the first number."""
+        earlier = max((each[-1] for each in self._state.noted(RETRIED_NOTE) if each[:2] == (task, counter)), default=0)
+        if first := skip_calls(call.get("config") or {}, counter, earlier):
+            self._state.note(RETRIED_NOTE, task, counter, first)
+        return first
+
+    def end(self, attempt: Attempt, nodes: list[Attempt], error: BaseException | None) -> None:
+        """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""
+        superstep = max((each.superstep for each in nodes), default=0)
+        last = [each for each in nodes if each.superstep == superstep]
+        unknown = {node for each in nodes for node in each.routes} - {END, *(node_of(each.task) for each in nodes)}
+        if unknown and error is None:  # the subgraph may have no checkpoints that show this
+            attempt.unfinished.setdefault(attempt.task, reasons.UNKNOWN.format(", ".join(sorted(unknown))))
+        if last and isinstance(error, GraphDrained | GraphRecursionError | None):
+            self._state.note(PASSED_NOTE, last[0].graph, last[0].superstep + 1)
+        elif any(each.error is not None or each.run_id in self._state.attempts for each in last):
+            for each in last:
+                if each.error is not error and isinstance(each.error, ParentCommand | None):
+                    attempt.unfinished.setdefault(each.task, reasons.CUT_OFF.format(node_of(each.task)))
+            attempt.left.add((last[0].graph, last[0].superstep))
+
+    async def skipped(self, attempt: Attempt) -> AsyncIterator[str]:
+        """Yield a reason for each node that a resumed subgraph did not run, and each input or answer that was lost."""
+        for reason in self._misplaced(attempt):
+            yield reason
+        for namespace, checkpoint_id in attempt.resumed:
+            if (resumed := await self._thread.get(namespace, checkpoint_id)) is None:
+                continue
+            ran = self._records.ran_after(namespace, next_superstep(resumed))
+            if (namespace, next_superstep(resumed)) in attempt.left:  # a branch may have ended before the pause
+                for key in ran.keys() - {task.rpartition(":")[2] for task in attempt.children}:
+                    yield reasons.CUT_OFF.format(ran[key])
+            elif attempt.error is None and all(graph != namespace for graph, _ in attempt.left):
+                if lost := lost_nodes(resumed, ran):
+                    yield str(lost_node_error(lost))
+                elif lost := await self._lost_joins(namespace):
+                    yield reasons.JOINS.format(lost_node_error(lost))
+        if any(answer is not True for answer in self._state.questions.unused(*attempt.prefixes)):
+            yield reasons.UNDELIVERED.format(node_of(attempt.task))
+
+    def _misplaced(self, attempt: Attempt) -> Iterator[str]:
+        """Yield a reason if a resume has continued another subgraph call than the one that had paused."""
+        stopped = {digest for task, digest in self._state.noted(STOPPED_NOTE) if task == attempt.task}
+        if attempt.inputs and stopped - set(attempt.inputs.values()):
+            yield reasons.CHANGED_INPUT.format(node_of(attempt.task))
+        for task, before, tries, is_breakpoint in self._state.noted(TRIES_NOTE) if attempt.error is None else ():
+            is_skipped = (task, before) == (attempt.task, attempt.subgraphs_before) and len(attempt.inputs) < tries
+            if is_skipped and (is_breakpoint or self._state.questions.unused(*attempt.prefixes)):
+                yield reasons.EARLIER_TRY.format(node_of(attempt.task))
+
+    async def _lost_joins(self, namespace: str) -> set[str]:
+        """Return the nodes behind the joins that never fired, unless all have waited since the same checkpoint.
+
+        A branch that is not taken leaves its join waiting. A renamed join disappears, or waits beside a later one.
+        """
+        lineage = [each async for each in self._thread.lineage(namespace)]
+        joins = {
+            channel: (trigger.node, each.checkpoint["id"])
+            for each in lineage
+            for channel, trigger in triggers(each).items()
+            if trigger.is_join and trigger.node not in self._records.ran_after(namespace, next_superstep(each)).values()
+        }
+        waiting = len({since for _, since in joins.values()}) == 1 and joins.keys() <= triggers(lineage[0]).keys()
+        return set() if waiting else {node for node, _ in joins.values()}
