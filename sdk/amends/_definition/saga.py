@@ -3,42 +3,24 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
 
 from google.protobuf.message import Message
 
-from amends._definition.conditions import condition_of, data_source, response_condition
+from amends._definition.conditions import data_source, response_condition
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
+from amends._definition.fan_out import check_fan_out, fan_out_form
 from amends._definition.methods import check_call
 from amends._definition.options import Retry, check_duration, check_identifier, check_type
-from amends._definition.order import NewStep, check_name, check_order, followed_by
+from amends._definition.order import NewStep
 from amends._definition.payloads import message_class
-from amends._definition.references import (
-    FailureReference,
-    Reference,
-    Scope,
-    Shape,
-    Source,
-    message_reference,
-    saga_reference,
-)
-from amends._definition.steps import (
-    CallOptions,
-    ForEach,
-    Readable,
-    SideCalls,
-    Step,
-    StepCall,
-    StepKind,
-    StepOptions,
-    ancestors_of,
-    check_sources,
-    participant_of,
-)
+from amends._definition.references import FailureReference, Reference, Scope, Source, message_reference, saga_reference
+from amends._definition.steps import CallOptions, ForEach, SideCalls, Step, StepCall, StepKind, StepOptions
 from amends._definition.templates import Template, make_template
+from amends._definition.validation import check_output, checked_step
 from amends._definition.waits import OnTimeout, check_timers, sleep_form, wait_form
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
@@ -400,7 +382,7 @@ class Saga(Generic[In, Out]):
         """
         where = f"step {name!r}"
         source = data_source(items, f"{where}: items")
-        shape = _check_fan_out(where, source, concurrency, kind, best_effort=best_effort)
+        shape = check_fan_out(where, source, concurrency, kind, best_effort=best_effort)
         if not callable(call):
             raise DefinitionError(f"{where}: pass a function of the item, such as `lambda line: Reserve(sku=line.sku)`")
         item = Source(self._scope, "item", name, (), shape, per_item=True).unboxed()
@@ -413,7 +395,7 @@ class Saga(Generic[In, Out]):
             at_most_once=at_most_once,
             when=when,
             best_effort=best_effort,
-            form=_fan_out(source, concurrency),
+            form=fan_out_form(source, concurrency),
             item=item,
         )
         action = StepCall(call(cast("Item", Reference(item))), call_options)
@@ -632,42 +614,8 @@ class Saga(Generic[In, Out]):
         *,
         sides: SideCalls | None = None,
     ) -> Step[Any, Any]:
-        where = f"step {new.name!r}"
-        if action is not None:
-            check_call(action.call, where)
-            if rejected_if is not None:
-                response = action.call.method.descriptor.output_type
-                options.form.action.rejected_if.CopyFrom(
-                    response_condition(rejected_if, response, f"{where}: rejected_if")
-                )
-        check_name(new, self._steps)
-        dependencies = followed_by(new, self._steps, after)
-        if not new.begins_once_compensated:
-            check_order(new, self._steps, dependencies)
-        optional = {step.name for step in self._steps if new.begins_once_compensated or step.is_optional}
-        if options.when is not None:
-            when = condition_of(options.when, f"{where}: when")
-            when.check(f"{where}: when", may_be_missing=when.source.step in optional)
-            reads = [*reads, ("when", when.source)]
-        elif action is not None:
-            optional -= {step.name for step in self.steps_once_compensated}
-            self._check_optional(action.call.template, optional, where)
-        if action is not None:
-            action.options.check(where)
-            action.call.template.check_reusable(self._scope, where)
-            reads = [*reads, *action.call.template.sources]
-        options.check(where)
-        participant, participant_input = participant_of(self._scope, options.participant, where)
-        check_sources(self._scope, reads, where, self._readable(new, dependencies))
-        step_class = Step[Any, Any] if options.item is None else ForEach[Any, Any, Any]
-        step = step_class(
-            self._scope,
-            new.name,
-            new.kind,
-            action,
-            after=dependencies,
-            options=replace(options, participant=participant, participant_input=participant_input),
-            begins_once_compensated=new.begins_once_compensated,
+        step = checked_step(
+            self._scope, self._steps, new, action, after=after, options=options, rejected_if=rejected_if, reads=reads
         )
         if sides is not None:
             sides.add_to(step)
@@ -677,32 +625,11 @@ class Saga(Generic[In, Out]):
         self._scope.changes += 1
         return step
 
-    def _check_optional(self, template: Template, optional: set[str], where: str) -> None:
-        waits = {step.name for step in self._steps if step.continues_on_timeout}
-        for target, source in template.sources:
-            if source.step in waits and target in template.required:
-                raise DefinitionError(
-                    f"{where}: {target} is filled from {source}, but step {source.step!r} may time out: declare the"
-                    f" field `| None`, or read it in a step with when=is_set({source})"
-                )
-        template.check_optional(optional, where)
-
-    def _readable(self, new: NewStep, dependencies: Sequence[Step[Any, Any]]) -> Readable:
-        if not new.begins_once_compensated:
-            return Readable(steps=ancestors_of(dependencies), own=new.name)
-        before = frozenset(step.name for step in self.steps)
-        return Readable(steps=before | ancestors_of(dependencies), failure=True)
-
     def _set_output(self, template: Template) -> None:
         where = f"output of saga {self.name!r}"
         if self.output_template is not None:
             raise DefinitionError(f"the {where} is already bound: bind all its fields in one call")
-        for target, source in template.sources:
-            if source.root == "saga" and source.path != ("SAGA_ID",):
-                raise DefinitionError(f"{where}: {target} is filled from {source}, but an output has no key")
-        check_sources(self._scope, template.sources, where, Readable(steps=frozenset(step.name for step in self.steps)))
-        self._check_optional(template, {step.name for step in self.steps if step.is_optional}, where)
-        template.check_reusable(self._scope, where)
+        check_output(self._scope, self.steps, template, where)
         self.output_template = template
         self._scope.changes += 1
 
@@ -711,25 +638,3 @@ def _message_class(what: str, given: object) -> type[Message]:
     if isinstance(given, Message):
         raise DefinitionError(f"{what} is a message: pass its class, {given.DESCRIPTOR.name}")
     return message_class(given, what)
-
-
-def _check_fan_out(where: str, items: Source, concurrency: object, kind: str, *, best_effort: bool) -> Shape:
-    """Validate the arguments of `for_each`, and return the shape of one item."""
-    if items.shape.item is None:
-        raise DefinitionError(f"{where}: {items} is of type {items.shape.text}, but items must be a list")
-    if type(concurrency) is not int or not 1 <= concurrency <= 64:
-        raise DefinitionError(f"{where}: concurrency must be from 1 to 64, got {concurrency!r}")
-    if kind not in ("compensatable", "read_only", "retriable"):
-        raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
-    if best_effort and kind == "compensatable":
-        raise DefinitionError(f'{where}: best_effort needs kind="read_only" or kind="retriable"')
-    return items.shape.item
-
-
-def _fan_out(items: Source, concurrency: int) -> saga_definition_pb2.Step:
-    form = saga_definition_pb2.Step(for_each=saga_definition_pb2.ForEach(concurrency=concurrency))
-    if items.root == "input":
-        form.for_each.input = ".".join(items.path)
-    else:
-        form.for_each.step_response.CopyFrom(items.binding("").step_response)
-    return form

@@ -1,0 +1,101 @@
+"""Checks a new step or the output against the saga's earlier steps, on the line that adds it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from amends._definition.conditions import condition_of, response_condition
+from amends._definition.methods import check_call
+from amends._definition.order import AnyStep, NewStep, check_name, check_order, followed_by
+from amends._definition.references import Scope, Source
+from amends._definition.steps import (
+    ForEach,
+    Readable,
+    Step,
+    StepCall,
+    StepOptions,
+    ancestors_of,
+    check_sources,
+    participant_of,
+)
+from amends._definition.templates import Template
+from amends.errors import DefinitionError
+
+
+def checked_step(
+    scope: Scope,
+    steps: Sequence[AnyStep],
+    new: NewStep,
+    action: StepCall | None,
+    *,
+    after: Sequence[AnyStep] | None,
+    options: StepOptions,
+    rejected_if: object,
+    reads: Sequence[tuple[str, Source]],
+) -> AnyStep:
+    """Return the step that follows `steps`, or raise `DefinitionError`. `reads` has its form's references."""
+    where = f"step {new.name!r}"
+    if action is not None:
+        check_call(action.call, where)
+        if rejected_if is not None:
+            response = action.call.method.descriptor.output_type
+            options.form.action.rejected_if.CopyFrom(response_condition(rejected_if, response, f"{where}: rejected_if"))
+    check_name(new, steps)
+    dependencies = followed_by(new, steps, after)
+    if not new.begins_once_compensated:
+        check_order(new, steps, dependencies)
+    optional = {step.name for step in steps if new.begins_once_compensated or step.is_optional}
+    if options.when is not None:
+        when = condition_of(options.when, f"{where}: when")
+        when.check(f"{where}: when", may_be_missing=when.source.step in optional)
+        reads = [*reads, ("when", when.source)]
+    elif action is not None:
+        optional -= {step.name for step in steps if step.begins_once_compensated}
+        _check_optional(steps, action.call.template, optional, where)
+    if action is not None:
+        action.options.check(where)
+        action.call.template.check_reusable(scope, where)
+        reads = [*reads, *action.call.template.sources]
+    options.check(where)
+    participant, participant_input = participant_of(scope, options.participant, where)
+    check_sources(scope, reads, where, _readable(steps, new, dependencies))
+    step_class = Step[Any, Any] if options.item is None else ForEach[Any, Any, Any]
+    return step_class(
+        scope,
+        new.name,
+        new.kind,
+        action,
+        after=dependencies,
+        options=replace(options, participant=participant, participant_input=participant_input),
+        begins_once_compensated=new.begins_once_compensated,
+    )
+
+
+def check_output(scope: Scope, steps: Sequence[AnyStep], template: Template, where: str) -> None:
+    """Reject an output that reads what a committed saga may not have. `steps` excludes `on_compensated` steps."""
+    for target, source in template.sources:
+        if source.root == "saga" and source.path != ("SAGA_ID",):
+            raise DefinitionError(f"{where}: {target} is filled from {source}, but an output has no key")
+    check_sources(scope, template.sources, where, Readable(steps=frozenset(step.name for step in steps)))
+    _check_optional(steps, template, {step.name for step in steps if step.is_optional}, where)
+    template.check_reusable(scope, where)
+
+
+def _check_optional(steps: Sequence[AnyStep], template: Template, optional: set[str], where: str) -> None:
+    waits = {step.name for step in steps if step.continues_on_timeout}
+    for target, source in template.sources:
+        if source.step in waits and target in template.required:
+            raise DefinitionError(
+                f"{where}: {target} is filled from {source}, but step {source.step!r} may time out: declare the"
+                f" field `| None`, or read it in a step with when=is_set({source})"
+            )
+    template.check_optional(optional, where)
+
+
+def _readable(steps: Sequence[AnyStep], new: NewStep, dependencies: Sequence[AnyStep]) -> Readable:
+    if not new.begins_once_compensated:
+        return Readable(steps=ancestors_of(dependencies), own=new.name)
+    before = frozenset(step.name for step in steps if not step.begins_once_compensated)
+    return Readable(steps=before | ancestors_of(dependencies), failure=True)
