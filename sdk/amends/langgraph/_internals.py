@@ -4,6 +4,7 @@ The public API does not report which question gets an answer, an `interrupt()` w
 that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control which calls resume.
 `is_supported` tests these names on a real graph, so that a LangGraph release that changes one is refused before it can
 commit a saga wrongly. The names that check an edit need no test, because a change to them refuses the edit.
+`is_supported` does not test `MANAGED_KEYS`, `OUT_OF_STEPS_REPLY`, `RETRY_TAG` or the functions that read a traceback.
 """
 
 from __future__ import annotations
