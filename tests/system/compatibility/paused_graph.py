@@ -1,0 +1,64 @@
+"""A graph that one release pauses and another resumes. It uses only the released API."""
+
+import asyncio
+import sys
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TypedDict
+
+from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
+from langgraph.graph import START, StateGraph
+from langgraph.types import interrupt
+
+from amends import SagaClient, Service
+from amends.langgraph import GraphRun, current_saga, run_graph
+
+service = Service("paused.GraphPayments")
+calls = []
+
+
+@dataclass
+class Payment:
+    payee: str
+
+
+class State(TypedDict):
+    earlier: GraphRun  # the checkpoint names the module of this class
+
+
+@service.step
+async def pay(payment: Payment) -> Payment:
+    calls.append(payment.payee)
+    return payment
+
+
+@pay.compensate
+async def refund(payment: Payment, response: Payment | None) -> None:
+    calls.append(f"refund {payment.payee}")
+
+
+async def first(state):
+    await current_saga().call("a", pay, Payment("a"))
+
+
+async def asking(state):
+    """The resume restarts this node, so it requests step "b" in both releases."""
+    await current_saga().call("b", pay, Payment("b"))
+    await current_saga().call("approved", pay, Payment(interrupt("Pay whom?")))
+
+
+async def run(address, database, given):
+    inner = StateGraph(State).add_node(asking).add_edge(START, "asking").compile()
+    builder = StateGraph(State).add_sequence([first, ("inner", inner)]).add_edge(START, "first")
+    config, day = {"configurable": {"thread_id": "thread"}}, timedelta(days=1)
+    async with SagaClient(address) as client, AsyncSqliteSaver.from_conn_string(database) as saver:
+        graph = builder.compile(saver)
+        return await run_graph(client, graph, given, config, saga_id="order", idle_timeout=day, saga_timeout=day)
+
+
+def order():
+    return {"earlier": GraphRun("earlier", None, {})}
+
+
+def start():
+    assert asyncio.run(run(*sys.argv[1:], order())).status == "paused"
