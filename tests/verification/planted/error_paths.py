@@ -1,9 +1,11 @@
-"""A correct box office in several styles, and its variations with one bug each. Its dependencies are failure points."""
+"""Bugs that one particular fault at a failure point must find, and the correct offices that they vary.
+
+`test_failure_points.py` names the fault of each. A bug that `services` has is not repeated here.
+"""
 
 import asyncio
 import json
 import threading
-import uuid
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
@@ -185,13 +187,6 @@ class FindsTheCharge(Office):
         self.seats.cancel(key)
 
 
-class SwallowsRefundError(Office):
-    def refund(self, key, charge):
-        with suppress(GatewayTimeoutError):
-            self.gateway.cancel(key)
-        self.seats.cancel(key)
-
-
 class GivesUpRefund(Office):
     def refund(self, key, charge):
         self.seats.cancel(key)
@@ -201,33 +196,12 @@ class GivesUpRefund(Office):
         return None
 
 
-class RejectsOnTimeout(CleansUp):
-    def charge(self, key):
-        try:
-            return super().charge(key)
-        except GatewayTimeoutError:
-            self.free(key)
-            raise Rejected("the gateway timed out") from None
-
-
 class TriesLaterOnTimeout(Office):
     def charge(self, key):
         try:
             return self.gateway.add(key)
         except GatewayTimeoutError:
             raise TryLater("the gateway timed out") from None
-
-
-class SkipsSecondEffect(Office):
-    def sell(self, key):
-        return key if key in self.seats.live else super().sell(key)
-
-
-class RetriesWithoutKey(Office):
-    def charge(self, key):
-        with suppress(GatewayTimeoutError):
-            return self.gateway.add(key)
-        return self.gateway.add(str(uuid.uuid4()))
 
 
 class KeyPerAttempt(Office):

@@ -3,8 +3,10 @@
 import pytest
 
 from amends.testing._matrix.point_faults import PointFault
-from tests.sdk.testing.matrix import dependent_office as office
-from tests.sdk.testing.matrix.dependent_office import matrix_of
+from tests.verification.planted import error_paths as office
+from tests.verification.planted.catalogue import BUGS
+from tests.verification.planted.error_paths import matrix_of
+from tests.verification.planted.program import REAL_FINDINGS
 
 TIMEOUT, BUSY = "GatewayTimeoutError", "GatewayBusyError"
 
@@ -17,12 +19,8 @@ def point_cases(matrix):
 @pytest.mark.parametrize(
     ("kind", "case"),
     [
-        (office.SwallowsRefundError, f"sell/compensation/{TIMEOUT}-before-gateway.cancel"),
         (office.GivesUpRefund, f"sell/compensation/always-{TIMEOUT}-before-gateway.cancel"),
-        (office.RejectsOnTimeout, f"sell/action/{TIMEOUT}-after-gateway.add"),
         (office.TriesLaterOnTimeout, f"sell/action/always-{TIMEOUT}-before-gateway.add"),
-        (office.SkipsSecondEffect, f"sell/action/{TIMEOUT}-before-gateway.add"),
-        (office.RetriesWithoutKey, f"sell/action/{TIMEOUT}-after-gateway.add"),
         (office.KeyPerAttempt, f"sell/action/{TIMEOUT}-after-gateway.add"),
         (office.KeepsSeat, f"sell/action/{BUSY}-before-gateway.add"),
         (office.SwallowsCleanUpError, f"sell/action/{BUSY}-before-gateway.add-then-TimeoutError-before-seats.remove"),
@@ -42,6 +40,24 @@ def test_bug_is_found(kind, case):
     result = matrix_of(kind).run(f"sale/{case}")
     assert result.met
     assert any(finding.startswith("World.check: AssertionError") for finding in result.findings), result.told()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "case"),
+    [
+        ("payments.SwallowsTheRefundsError", "pay/compensation/TimeoutError-before-AsyncGateway.void"),
+        ("payments.RejectsOnTimeout", "pay/action/TimeoutError-after-AsyncGateway.charge"),
+        ("payments.RetriesWithANewKey", "pay/action/TimeoutError-after-AsyncGateway.charge"),
+        ("two_effects.RetrySkipsTheCharge", "sell/action/TimeoutError-before-Gateway.charge"),
+    ],
+)
+def test_bug_of_a_planted_service_is_found(name, case):
+    subject, bug = BUGS[name]
+    (matrix,) = subject.matrices(lambda: subject.world(bug))
+    result = matrix.run(f"sale/{case}")
+    assert result.met
+    assert any(finding.startswith(REAL_FINDINGS) for finding in result.findings), result.told()
 
 
 @pytest.mark.slow
