@@ -14,6 +14,7 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
+from amends._connection.poller import hide_spurious_wakeups
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.telemetry import names
@@ -41,6 +42,7 @@ def saga() -> Saga:
 
 @pytest.fixture
 def out() -> Iterator[io.StringIO]:
+    hide_spurious_wakeups()  # An event loop of an earlier test may still run in another thread.
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield io.StringIO()

@@ -1,6 +1,7 @@
 """An action that happened is undone or gets a dead letter, even if its barrier has no row for it (S4)."""
 
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import delete, insert
@@ -8,6 +9,7 @@ from sqlalchemy import delete, insert
 from agent_shop.database import sessions
 from amends import Compensated, CompensationFailed, OnUnknown, Saga, barrier
 from amends._definition.payloads import message_class
+from amends._shared import headers
 from amends._storage.barrier import terms
 from amends.participant import context
 from amends.v1 import saga_pb2
@@ -62,8 +64,9 @@ def test_barrier_added_later_runs_the_undo_once(bank, guard, lost):
 @pytest.mark.parametrize("lost", [[], ["compensation 1"]])
 def test_older_barrier_added_later_runs_the_undo_once(bank, guard, lost, monkeypatch):
     """A released barrier does not read `amends-if-unrecorded`, and nothing tells the coordinator that it is there."""
+    older_headers = SimpleNamespace(**vars(headers) | {"IF_UNRECORDED": "unread"})
     for module in (context, terms):
-        monkeypatch.setattr(module, "IF_UNRECORDED", "unread")
+        monkeypatch.setattr(module, "headers", older_headers)
 
     def send_to_deployment(*arguments, **options):
         return send(*arguments, **options | {"instances": (bank.guard,)})
