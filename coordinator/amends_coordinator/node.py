@@ -100,15 +100,10 @@ class Coordinator:
             secrets=secrets,
             tls=security.participant_tls,
         )
-        statics = StaticParticipants(
-            registry=self._registry,
-            describing=Reflection(secrets=secrets, payload_limit_bytes=settings.payload_limit_bytes),
-        )
-        self._declared = DeclaredParticipants(
-            read_participants(settings.participants_file, payload_limit_bytes=settings.payload_limit_bytes),
-            statics=statics,
-            registry=self._registry,
-        )
+        reflection = Reflection(secrets=secrets, payload_limit_bytes=settings.payload_limit_bytes)
+        statics = StaticParticipants(registry=self._registry, describing=reflection)
+        declared = read_participants(settings.participants_file, payload_limit_bytes=settings.payload_limit_bytes)
+        self._declared = DeclaredParticipants(declared, statics=statics, registry=self._registry)
         self._engine = Engine(
             ledger=ledger,
             participants=self._participants,

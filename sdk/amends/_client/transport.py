@@ -224,7 +224,7 @@ class Transport:
             return self._unary(self.sagas.StartSaga, timeout_s, trace, request)
 
         def unary() -> Awaitable[StartSagaResponse]:
-            return self._in_turn(send) if len(request.input.value) > LARGE_INPUT_BYTES else send()
+            return self._send_large(send) if len(request.input.value) > LARGE_INPUT_BYTES else send()
 
         batched = partial(self.batcher.start, request, timeout_s=timeout_s, trace=trace, unary=unary)
         outage, maybe_started = None, False
@@ -240,7 +240,7 @@ class Transport:
             if request.HasField("wait_timeout") and len(request.input.value) <= LARGE_INPUT_BYTES:
                 wait.FromMilliseconds(int(PROBE_WAIT_S * 1_000))
 
-    async def _in_turn(self, send: Callable[[], Awaitable[Response]]) -> Response:
+    async def _send_large(self, send: Callable[[], Awaitable[Response]]) -> Response:
         async with self._large_starts:
             return await send()
 

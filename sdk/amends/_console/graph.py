@@ -9,7 +9,7 @@ from amends._console.rendering import label, word
 from amends._operator.labels import intent_state
 from amends._operator.summary import Fold, summarize
 from amends._shared.step_forms import Form, form_of
-from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends.v1.saga_definition_pb2 import SagaDefinition, Step
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DIRECTION_COMPENSATION, RESOLUTION_UNDONE_BY_HAND, Intent, Saga
 
 CLIENT_COLUMNS = 5
@@ -79,11 +79,7 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
         for step in steps:
             after = tuple(name for name in step.after if name in nodes)
             column = max((nodes[name].column + 1 for name in after), default=0)
-            match form := form_of(step):
-                case Form.CALL | Form.UNDO_ONLY:
-                    kind = role or label("for_each" if step.HasField("for_each") else word(step, "kind"))
-                case Form.POLL | Form.SIGNAL | Form.SLEEP:
-                    kind = label(form)
+            kind = role or label(_kind(step))
             state = states.get(step.name, "NOT_STARTED" if saga.saga_id else "")
             if items := [each for name, each in states.items() if name.startswith(f"{step.name}.")]:
                 # An item has no intent until it starts, so only a finished fan-out has a known size.
@@ -92,3 +88,11 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
             nodes[step.name] = Node(step.name, kind, state, column, top + used[column], after)
             used[column] += 1
     return nodes
+
+
+def _kind(step: Step) -> str:
+    match form_of(step):
+        case Form.CALL | Form.UNDO_ONLY:
+            return "for_each" if step.HasField("for_each") else word(step, "kind")
+        case Form.POLL | Form.SIGNAL | Form.SLEEP as form:
+            return form

@@ -1,1 +1,1 @@
-"""What the CLI and the web console share: the connection, payloads as JSON, filters and errors."""
+"""What the CLI and the web console share: the connection, payloads as JSON, filters, timelines and bulk commands."""

@@ -1,4 +1,8 @@
-"""LangGraph graphs that roll back. Needs the `langgraph` extra."""
+"""LangGraph graphs that roll back. Needs the `langgraph` extra.
+
+`_run` runs a graph, and `_saga` is the saga that its nodes use. `_resumes` checks a start, a resume or an edit first.
+`_tasks` follows the running tasks, and `_thread` uses the checkpointer. `_internals` has LangGraph's private names.
+"""
 
 from __future__ import annotations
 

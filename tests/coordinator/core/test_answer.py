@@ -5,7 +5,14 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, classify
+from amends._shared import headers
+from amends_coordinator.core.model.answer import (
+    ABORT_TRAILER,
+    CHECKED_TRAILER,
+    EXECUTED_TRAILER,
+    SEALED_TRAILER,
+    classify,
+)
 from amends_coordinator.core.model.states import Outcome
 
 pytestmark = pytest.mark.unit
@@ -69,3 +76,8 @@ def test_unparsable_ok_is_unknown() -> None:
 def test_unrecognised_or_missing_code_is_unknown(code: str) -> None:
     """S4."""
     assert classify(code, SEALED, parses=True) is Outcome.UNKNOWN
+
+
+def test_core_names_its_trailers_as_the_sdk_does():
+    shared = (headers.EXECUTED, headers.SEALED, headers.ROW_CHECKED, headers.ABORT)
+    assert shared == (EXECUTED_TRAILER, SEALED_TRAILER, CHECKED_TRAILER, ABORT_TRAILER)

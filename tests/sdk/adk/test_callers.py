@@ -13,7 +13,7 @@ from google.genai import types
 from amends import AmendsError
 from amends.adk import saga_stage
 from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, rehearsed, work
-from tests.sdk.adk.test_given import calling, charge, custom, finish, order, placing, step
+from tests.sdk.adk.test_caller_state import calling, charge, custom, finish, order, placing, step
 
 pytestmark = pytest.mark.slow
 

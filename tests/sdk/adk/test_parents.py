@@ -8,7 +8,7 @@ import pytest
 from amends import AmendsError
 from amends.adk import saga_stage
 from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
-from tests.sdk.adk.test_given import charge, custom, finish, step
+from tests.sdk.adk.test_caller_state import charge, custom, finish, step
 
 pytestmark = pytest.mark.slow
 ITEMS = ["x", "y", "z"]
