@@ -14,9 +14,13 @@ from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.adk.tools import LongRunningFunctionTool
 from google.genai import types
 
-from agent_shop.scripted import ScriptedModel
 from amends import Service, current_step
 from amends.adk import SagaSequence, saga_tool
+
+try:
+    from storefront.scripted import ScriptedModel  # A released tree has the agent shop under this name.
+except ModuleNotFoundError:
+    from agent_shop.scripted import ScriptedModel
 
 service = Service("paused.Payments")
 paid = []
