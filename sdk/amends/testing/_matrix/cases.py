@@ -197,6 +197,8 @@ class Cases:
 
     def _by_form(self, step: AnyStep) -> Iterator[FaultCase]:
         match form_of(step.options.form):
+            case Form.CALL if not step.has_action:  # an effect, which the client performs
+                yield from self._compensations(step)
             case Form.CALL | Form.POLL:
                 yield from self._once_compensated(step) if step.begins_once_compensated else self._calls(step)
             case Form.SIGNAL:
