@@ -12,10 +12,11 @@ from weakref import WeakKeyDictionary
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from amends._shared.payloads.rules import is_repeated
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
-from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
+from amends_coordinator.definitions.protobuf.fields import is_map
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor

@@ -222,14 +222,7 @@ def _explain_bind_error(error: OSError, host: str, port: int) -> str:
 
 def all_handlers(dependencies: ApiDependencies, *, admit: Admit | None = None) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
-    starts = StartHandler(
-        registry=dependencies.registry,
-        propagators=dependencies.settings.propagators,
-        runner=dependencies.runner,
-        ledger=dependencies.ledger,
-        definitions=dependencies.definitions,
-        payload_limit_bytes=dependencies.settings.payload_limit_bytes,
-    )
+    starts = StartHandler(dependencies)
     reader = SagaReader(dependencies)
     client_driven = ClientDrivenService(dependencies, reader)
     boundary = dependencies.boundary

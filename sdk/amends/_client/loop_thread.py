@@ -20,7 +20,7 @@ from weakref import WeakSet
 from amends._connection.failover import FailoverChannel
 from amends._connection.green_threads import refuse_green_threads
 from amends._connection.poller import handle_loop_error
-from amends._shared.threads import ThreadPool
+from amends._shared.threads import ThreadPool, running_loop
 from amends.errors import ClientClosedError, UnsupportedRuntimeError
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ class Runner:
         """Await `work()` on the loop, with the caller's context variables. An interrupt cancels it."""
         if self.inherited:
             raise ClientClosedError("an open saga or iterator works only in the process that created it")
-        if _running_loop() is self._loop:
+        if running_loop() is self._loop:
             raise UnsupportedRuntimeError(
                 "a blocking call on the client's own event loop would never return. In an async handler, use "
                 "`await asyncio.to_thread(...)` or `async with SagaClient(client.target)`"
@@ -159,13 +159,6 @@ class _Process:
     def _in_child(self) -> None:
         self._lock = threading.RLock()
         self._broken |= self._polling_at_fork
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 def _grpc_is_polling() -> bool:

@@ -243,13 +243,6 @@ def shape_of_field(field: FieldDescriptor) -> Shape:
     return single.repeated() if is_repeated(field) else single
 
 
-def empty_scalar(field: FieldDescriptor) -> object:
-    """Return the zero value of one element of a scalar or enum field."""
-    if field.enum_type is not None:
-        return field.enum_type.values[0].number
-    return {"string": "", "bytes": b"", "bool": False}.get(_PLAIN.get(field.type, ""), 0)
-
-
 def _single(field: FieldDescriptor) -> Shape:
     if field.message_type is not None:
         return shape_of_message(field.message_type)

@@ -16,18 +16,9 @@ from amends._definition.instances import Unbuilt, computed_fields, constructor_a
 from amends._definition.payloads import codec_of, message_class, to_message
 from amends._definition.payloads.codec import VALUE_ERRORS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON
-from amends._definition.references import (
-    Scope,
-    Shape,
-    Source,
-    empty_scalar,
-    find_field,
-    shape_of_field,
-    shape_of_message,
-    source_of,
-)
+from amends._definition.references import Scope, Shape, Source, find_field, shape_of_field, shape_of_message, source_of
 from amends._shared.payloads.marks import add_marks, detach, implied_marks, marks_of, python_messages
-from amends._shared.payloads.rules import BOX, UNION, field_rule, holds_marked, is_repeated
+from amends._shared.payloads.rules import BOX, UNION, empty_scalar, field_rule, holds_marked, is_repeated
 from amends.errors import DefinitionError, WrongMessageError
 from amends.v1 import saga_definition_pb2
 from amends.v1.annotations_pb2 import PayloadField

@@ -27,7 +27,7 @@ CONDITIONAL = "conditional-compensation"
 """The `DIRECTION` of a compensation that must not run if the action's stored response matches `REJECTED_IF`. An older
 participant refuses it."""
 
-# Trailers. The coordinator's core imports nothing, so it repeats the first four.
+# Trailers. The coordinator's core imports nothing, so it repeats the first three.
 EXECUTED = "amends-executed"
 SEALED = "amends-sealed"
 ROW_CHECKED = "amends-row-checked"

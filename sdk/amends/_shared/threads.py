@@ -64,3 +64,11 @@ async def to_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
 def _pool(_pid: int) -> SharedPool:
     """A forked child needs a pool of its own, because it inherits no threads."""
     return SharedPool(max_workers=32, thread_name_prefix="amends")
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that runs in this thread, if any."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

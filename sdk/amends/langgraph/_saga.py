@@ -12,6 +12,7 @@ from langchain_core.runnables import ensure_config
 from amends._client.attached_saga import AttachedSaga
 from amends._client.known_steps import steps_with_effects
 from amends._client.sync_sagas import SyncAttachedSaga
+from amends._shared.threads import running_loop
 from amends.errors import SagaNotRunningError, StepNameInUseError, StepRejected
 from amends.langgraph._tasks.callbacks import Tasks
 from amends.langgraph._tasks.rollback_reasons import dropped_error
@@ -198,9 +199,7 @@ def current_saga() -> AttachedSaga:
         raise GraphRunError(
             "there is no saga: start and resume this graph with run_graph, and start threads with asyncio.to_thread"
         )
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:  # a coroutine that nobody can await would skip its step
+    if running_loop() is None:  # a coroutine that nobody can await would skip its step
         return cast("AttachedSaga", _SyncGraphSaga(NodeRunner(saga.loop), saga))
     return saga
 

@@ -396,6 +396,11 @@ def step_of(metadata: Mapping[str, str | bytes], *, time_remaining: Callable[[],
 _current: ContextVar[StepContext] = ContextVar("amends_current_step")
 
 
+def current_step_or_none() -> StepContext | None:
+    """Like `current_step`, but return None outside a step."""
+    return _current.get(None)
+
+
 def current_step() -> StepContext:
     """Return the context of the step that the current handler is running.
 

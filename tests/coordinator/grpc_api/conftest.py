@@ -62,6 +62,7 @@ class Served:
     """A running API with its dependencies and client stubs."""
 
     api: ApiServer
+    dependencies: ApiDependencies
     port: int
     ledger: FaultyLedger
     clock: ManualClock
@@ -135,6 +136,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         yield Served(
             api=server,
+            dependencies=dependencies,
             port=port,
             ledger=ledger,
             clock=clock,

@@ -14,9 +14,7 @@ from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
-from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker
-from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.servicers import start_stream
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
 from amends_coordinator.grpc_api.servicers.starting import StartHandler
@@ -294,12 +292,7 @@ class Bounded(NamedTuple):
 @asynccontextmanager
 async def bounded(served: Served, *, capacity: int) -> AsyncGenerator[Bounded]:
     telemetry = Counting()
-    starts = StartHandler(
-        runner=served.runner,
-        ledger=served.ledger,
-        definitions=KnownDefinitions(ledger=served.ledger, catalog=Catalog(ledger_name="staging")),
-        payload_limit_bytes=PAYLOAD_LIMIT_BYTES,
-    )
+    starts = StartHandler(served.dependencies)
     server = grpc.aio.server()
     server.add_generic_rpc_handlers(
         [StartStreams(starts, RequestBoundary(RequestTracker(), telemetry), capacity=capacity).handler()]

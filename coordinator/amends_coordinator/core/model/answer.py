@@ -23,7 +23,6 @@ WIRING_CODES = frozenset({"UNIMPLEMENTED", "PERMISSION_DENIED", "UNAUTHENTICATED
 EXECUTED_TRAILER = "amends-executed"
 SEALED_TRAILER = "amends-sealed"
 CHECKED_TRAILER = "amends-row-checked"
-ABORT_TRAILER = "amends-abort-bin"
 CHECKED_SUFFIX = ".checked"
 """Ends the id of an instance whose every OK counts as if it had `CHECKED_TRAILER`."""
 

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from amends._shared.payloads.marks import split_accepted_request
 from amends._shared.payloads.reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
-from amends._shared.payloads.rules import accepted_values, class_rules, field_name, field_rule
+from amends._shared.payloads.rules import accepted_values, class_rules, field_name, field_rule, is_repeated
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import answer_fields
 from amends.v1 import saga_definition_pb2 as pb
@@ -24,7 +24,7 @@ from amends_coordinator.definitions.bindings.moves import ABSENT, Read, Value, r
 from amends_coordinator.definitions.bindings.parse_cache import with_cache
 from amends_coordinator.definitions.errors import DamagedPayloadError, PayloadError, listing
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import find_path, is_repeated
+from amends_coordinator.definitions.protobuf.fields import find_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from google.protobuf.message import Message
 
 from amends._shared.payloads.reading import is_python_field, read_path
-from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated, is_required
+from amends._shared.payloads.rules import is_repeated
+from amends_coordinator.definitions.protobuf.fields import is_map, is_required
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

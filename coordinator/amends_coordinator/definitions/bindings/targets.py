@@ -8,17 +8,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from amends._shared.payloads.rules import empty_scalar
 from amends_coordinator.definitions.bindings.moves import ABSENT, Move, Value, Write, move, reader, writer
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import (
-    LONGEST_PATH,
-    PathError,
-    empty_scalar,
-    field_shape,
-    find_path,
-    is_map,
-)
+from amends_coordinator.definitions.protobuf.fields import LONGEST_PATH, PathError, field_shape, find_path, is_map
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -19,9 +19,9 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from amends._shared.payloads.rules import is_repeated
 from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.errors import DescriptorError, quote
-from amends_coordinator.definitions.protobuf.fields import is_repeated
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping
@@ -50,17 +50,13 @@ def _content_key(file: FileDescriptorProto) -> bytes:
 
 # Nearly every definition and client step carries descriptor.proto, which takes milliseconds to walk.
 @cached(LRUCache[bytes, bool](maxsize=1_024), key=_content_key, lock=Lock())
-def is_readable(file: FileDescriptorProto) -> bool:
+def is_readable(message: Message) -> bool:
     """Return whether all strings are valid UTF-8. Descriptors are proto2, where invalid text parses as `bytes`."""
-    return _has_valid_text(file)
-
-
-def _has_valid_text(message: Message) -> bool:
     for field, value in message.ListFields():
         values = value if is_repeated(field) else (value,)
         if field.type == FieldDescriptor.TYPE_STRING and not all(isinstance(text, str) for text in values):
             return False
-        if field.type == FieldDescriptor.TYPE_MESSAGE and not all(_has_valid_text(inner) for inner in values):
+        if field.type == FieldDescriptor.TYPE_MESSAGE and not all(is_readable(inner) for inner in values):
             return False
     return True
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor import FieldDescriptor
 
+from amends._shared.payloads.rules import is_repeated
 from amends_coordinator.definitions.errors import DefinitionError, did_you_mean, listing, quote
 
 if TYPE_CHECKING:
@@ -89,27 +90,11 @@ def mismatch(source: Shape, target: Shape) -> str | None:
     return f"a value of type {source} does not fit a field of type {target}{why}"
 
 
-def empty_scalar(field: FieldDescriptor) -> object:
-    """Return the zero value of one element of a scalar or enum field."""
-    if field.enum_type is not None:
-        return field.enum_type.values[0].number
-    return {"string": "", "bytes": b"", "bool": False}.get(SCALARS[field.type], 0)
-
-
-def is_repeated(field: FieldDescriptor) -> bool:
-    """Return whether a field is a list or a map."""
-    return _has_label(field, "is_repeated", FieldDescriptor.LABEL_REPEATED)
-
-
 def is_required(field: FieldDescriptor) -> bool:
     """Return whether a field is `required`."""
-    return _has_label(field, "is_required", FieldDescriptor.LABEL_REQUIRED)
-
-
-def _has_label(field: FieldDescriptor, attribute: str, label: int) -> bool:
     # protobuf before 6.31 has only `label`, which later releases deprecate.
-    found = getattr(field, attribute, None)
-    return bool(getattr(field, "label", None) == label if found is None else found)
+    newer = getattr(field, "is_required", None)
+    return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REQUIRED if newer is None else newer)
 
 
 def is_map(field: FieldDescriptor) -> bool:

@@ -17,6 +17,7 @@ from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
@@ -35,7 +36,6 @@ from amends_coordinator.definitions.protobuf.descriptors import (
     readable_files,
     set_digest,
 )
-from amends_coordinator.definitions.protobuf.fields import is_repeated
 from amends_coordinator.definitions.protobuf.participant_types import (
     AnnouncedTypes,
     ParticipantTypes,

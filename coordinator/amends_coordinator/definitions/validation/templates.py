@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError, EncodeError
 
 from amends._shared.payloads.marks import attach, marks_of
 from amends._shared.payloads.reading import has_value
-from amends._shared.payloads.rules import field_name, field_rule, is_repeated, payload_form
+from amends._shared.payloads.rules import empty_scalar, field_name, field_rule, is_repeated, payload_form
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding, takes_json
@@ -18,7 +18,7 @@ from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import PayloadError, quote
 from amends_coordinator.definitions.payloads.completion import check_field
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import SCALARS, PathError, Shape, empty_scalar, mismatch
+from amends_coordinator.definitions.protobuf.fields import SCALARS, PathError, Shape, mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -18,9 +18,10 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
+from amends._shared.payloads.rules import is_repeated
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
-from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
+from amends_coordinator.definitions.protobuf.fields import is_map
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

@@ -15,39 +15,27 @@ from amends_coordinator.engine.hashing import is_hash_of
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES, release_request
-from amends_coordinator.grpc_api.trace_context import PROPAGATORS
 from amends_coordinator.grpc_api.validation import NAME, Checks, type_name
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Started
 
 if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.registry.registry import Registry
-    from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.trace_context import TraceContext
-    from amends_coordinator.ports.engine import SagaRunner
-    from amends_coordinator.ports.ledger import Ledger, StoredSaga
+    from amends_coordinator.ports.ledger import StoredSaga
 
 
 class StartHandler:
     """Validates and stores a start, then optionally waits for the saga to end."""
 
-    def __init__(
-        self,
-        *,
-        runner: SagaRunner,
-        ledger: Ledger,
-        definitions: KnownDefinitions,
-        payload_limit_bytes: int,
-        propagators: frozenset[str] = PROPAGATORS,
-        registry: Registry | None = None,
-    ) -> None:
-        self._registry = registry
-        self._runner = runner
-        self._ledger = ledger
-        self._definitions = definitions
-        self._payload_limit_bytes = payload_limit_bytes
-        self._propagators = propagators
+    def __init__(self, dependencies: ApiDependencies) -> None:
+        self._registry = dependencies.registry
+        self._runner = dependencies.runner
+        self._ledger = dependencies.ledger
+        self._definitions = dependencies.definitions
+        self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
+        self._propagators = dependencies.settings.propagators
         self._waiting_bytes = 0  # of the large inputs whose starts wait for their sagas
 
     async def start(
@@ -88,7 +76,7 @@ class StartHandler:
         compiled = self._definitions.compiled(definition)
         try:
             canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender)
-            if (chosen := compiled.chosen_participants(canonical)) and self._registry is not None:
+            if chosen := compiled.chosen_participants(canonical):
                 require_participants(
                     current_caller.get().principal, compiled.plan, chosen, self._registry.possible_services
                 )

@@ -91,6 +91,13 @@ def field_name(field: FieldDescriptor) -> str:
     return ".".join(field.full_name.split(".")[-2:])
 
 
+def empty_scalar(field: FieldDescriptor) -> object:
+    """Return the zero value of one element of a scalar or enum field."""
+    if field.enum_type is not None:
+        return field.enum_type.values[0].number
+    return {field.TYPE_STRING: "", field.TYPE_BYTES: b"", field.TYPE_BOOL: False}.get(field.type, 0)
+
+
 def is_repeated(field: FieldDescriptor) -> bool:
     """Return whether a field is a list or a map. Older protobuf releases have only `label`."""
     newer = getattr(field, "is_repeated", None)

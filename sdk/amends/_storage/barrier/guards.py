@@ -21,7 +21,7 @@ from amends._storage.barrier.store import AsyncStore, Store
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import run_to_completion
 from amends.participant._guards import ActionReader, Decided, Verdict
-from amends.participant.context import current_step
+from amends.participant.context import current_step, current_step_or_none
 from amends.participant.errors import NotInStep, Rejected, TryLater
 
 WorkT = TypeVar("WorkT", bound="GuardedWork")
@@ -239,10 +239,8 @@ class SyncBlock(Block, Generic[StoreT]):
 
 def current_block() -> Block | None:
     """Return the barrier that the current call has opened, if any."""
-    try:
-        guard: object = current_step().state.guard
-    except NotInStep:
-        return None
+    step = current_step_or_none()
+    guard: object = None if step is None else step.state.guard
     return guard if isinstance(guard, Block) else None
 
 

@@ -11,13 +11,11 @@ from google.protobuf.message import Message
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._storage.outbox.errors import OutboxUseError
-from amends.participant.context import current_step
-from amends.participant.errors import NotInStep
+from amends.participant.context import current_step_or_none
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from amends.participant.context import StepContext
 
 Row: TypeAlias = dict[str, Any]
 
@@ -42,7 +40,7 @@ def new_row(
 ) -> Row:
     """Return the column values of an event. Raises `OutboxUseError` for an invalid argument."""
     values = _validated_row(topic, key, message, content_type) | {"headers": _headers(headers)}
-    step = _step()
+    step = current_step_or_none()
     values |= {
         "event_id": str(uuid.uuid4()),
         "saga_id": step.saga_id if step is not None else None,
@@ -91,10 +89,3 @@ def _headers(given: Mapping[str, object] | None) -> dict[str, str]:
     if (size := sum(len(name) + len(value.encode()) for name, value in headers.items())) > HEADERS_LIMIT_BYTES:
         raise OutboxUseError(f"The event's headers have {size:,} bytes, above the limit of {HEADERS_LIMIT_BYTES:,}")
     return headers
-
-
-def _step() -> StepContext | None:
-    try:
-        return current_step()
-    except NotInStep:
-        return None

@@ -18,6 +18,7 @@ from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
 from langgraph.pregel import Pregel
 from langgraph.types import Command, Send
 
+from amends._shared.threads import running_loop
 from amends.langgraph._internals import (
     CALL_COUNTER,
     CHECKPOINT_MAP_KEY,
@@ -306,9 +307,7 @@ class Tasks(GraphCallbackHandler):
             self.state.refuse(attempt, reasons.MUTATED)
 
     def _store_from_thread(self) -> None:
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:  # a sync node has invoked a subgraph
+        if running_loop() is None:  # a sync node has invoked a subgraph
             NodeRunner(self.loop).run(lambda: self.watchdog.guard(self.steps.store()))
 
 

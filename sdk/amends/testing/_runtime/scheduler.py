@@ -19,13 +19,12 @@ import asyncio
 import threading
 import time
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar
 
 from amends._shared.failure_points import is_interleaved
-from amends.participant.context import current_step
-from amends.participant.errors import NotInStep
+from amends.participant.context import current_step_or_none
 from amends.testing._runtime.schedules import Point
 from amends.testing._runtime.stacks import WATCHDOG
 from amends.testing._runtime.transactions import Transactions
@@ -33,7 +32,6 @@ from amends.testing._runtime.transactions import Transactions
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator, Sequence
 
-    from amends.participant.context import StepContext
     from amends.testing._runtime.schedules import Place, Schedule
 
 T = TypeVar("T")
@@ -219,7 +217,7 @@ class Scheduler:
         if lane.finished:
             return True
         self.moved()
-        step = _current_step() if place else None
+        step = current_step_or_none() if place else None
         call = lane.call_name if step is None else f"{step.step}/{step.direction}"
         lane.visits[call, place] += 1
         guarded = step is not None and step.state.guard is not None
@@ -318,9 +316,3 @@ async def begin_handler(turn: Callable[[], Awaitable[None]]) -> None:
 def _complete(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
-
-
-def _current_step() -> StepContext | None:
-    with suppress(NotInStep):
-        return current_step()
-    return None

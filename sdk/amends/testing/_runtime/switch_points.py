@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import ref
 
 from amends._shared.failure_points import reach
+from amends._shared.threads import running_loop
 from amends.testing._runtime.scheduler import IN_SDK, current_lane
 
 if TYPE_CHECKING:
@@ -177,8 +178,9 @@ def _statement(frame: FrameType, name: str, owner: object, *, blocks: bool, quer
         _pause(lane, frame)
     may_lock = name != "cursor" and not (isinstance(query, str) and PLAIN_SELECT.match(query))
     connection = owner if _is_connection(owner) else getattr(owner, "connection", None)
+    on_loop = blocks and running_loop() is not None
     lane.scheduler.transactions.use(
-        lane.number, connection, ends=name in ENDS_TRANSACTION, may_lock=may_lock, on_loop=blocks and _is_on_loop()
+        lane.number, connection, ends=name in ENDS_TRANSACTION, may_lock=may_lock, on_loop=on_loop
     )
 
 
@@ -187,19 +189,11 @@ def _is_connection(owner: object) -> bool:
 
 
 def _pause(lane: Lane | None, frame: FrameType, *, sleeps: bool = False) -> None:
-    if lane is None or lane.finished or _is_on_loop():
+    if lane is None or lane.finished or running_loop() is not None:
         return
     frames = list(_calling(frame))[::-1]
     if all(each.f_code.co_name != "<module>" for each in frames):  # an import happens only in the first run
         lane.scheduler.pause_thread(lane, _place(frames) or IN_SDK, sleeps=sleeps)
-
-
-def _is_on_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _place(frames: Iterable[FrameType]) -> Place:
