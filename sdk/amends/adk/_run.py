@@ -13,7 +13,8 @@ from google.adk.events import Event, EventActions
 
 from amends._client.effect import describe
 from amends.adk._payloads.values import secrets_in
-from amends.adk._records.history import REMARKS, STATE_KEYS, History, Progress, text_of
+from amends.adk._records.history import History, Progress, text_of
+from amends.adk._records.keys import REMARKS, STATE_KEYS
 from amends.adk._records.steps import Steps, call_digest
 from amends.adk._restarts.skipped_steps import Restarts
 from amends.errors import AmendsError, CoordinatorUnavailableError, DriverReplacedError

@@ -45,21 +45,8 @@ from amends.adk._pipeline.deploys import changed_layout, layout_of
 from amends.adk._pipeline.inherited_steps import check_guess, fail_unless_rejected, keep_finished
 from amends.adk._pipeline.sub_agents import asking, earlier_abort, in_order, is_waiting, note_assignment, run_agents
 from amends.adk._pipeline.unsent_messages import append_to_copy, cannot_repeat, earlier_context, has_stage
-from amends.adk._records.history import (
-    CLOSED,
-    CONTINUES,
-    GIVEN,
-    IN_SAGA,
-    LAYOUT,
-    READ,
-    RUNNING,
-    STATE_KEYS,
-    STEP,
-    USER,
-    Link,
-    Record,
-    descendants,
-)
+from amends.adk._records.history import RUNNING, USER, Link, Record, descendants
+from amends.adk._records.keys import CLOSED, CONTINUES, GIVEN, IN_SAGA, LAYOUT, READ, STATE_KEYS, STEP
 from amends.adk._records.steps import Steps, read_saga, slug
 from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.adk._repairs.resume import load_invocation, reload_session

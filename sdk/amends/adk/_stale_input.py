@@ -30,19 +30,8 @@ from amends.adk._payloads.plan_secrets import (
     without_excluded,
 )
 from amends.adk._payloads.values import PayloadField, canonical, fields_of, holds_secrets
-from amends.adk._records.history import (
-    OWN_STEPS,
-    PLANS,
-    STATE_KEYS,
-    STEP,
-    USER,
-    WRITTEN,
-    active_events,
-    ancestors,
-    descendants,
-    text_of,
-    writes,
-)
+from amends.adk._records.history import USER, active_events, ancestors, descendants, text_of, writes
+from amends.adk._records.keys import OWN_STEPS, PLANS, STATE_KEYS, STEP, WRITTEN
 from amends.adk._records.outputs import SOURCE, UnknownValueError, with_secrets
 from amends.adk._replay.own_steps import assume
 from amends.adk._restarts.turn_inputs import value_digest

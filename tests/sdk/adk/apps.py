@@ -21,7 +21,7 @@ from pydantic import BaseModel, Field
 from agent_shop.pipeline import cancel_order
 from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, current_saga, saga_stage, saga_tool
-from amends.adk._records.history import REPEATED
+from amends.adk._records.keys import REPEATED
 from tests.sdk.adk.trees import ITEMS, LOOPING, UNCLEAR, Call, Node, calls_of, job_of
 
 IDLE_TIMEOUT = timedelta(minutes=10)

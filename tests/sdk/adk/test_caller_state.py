@@ -12,7 +12,7 @@ from google.adk.workflow import JoinNode, Workflow, node
 from google.genai import types
 
 from amends.adk import saga_stage
-from amends.adk._records.history import GIVEN
+from amends.adk._records.keys import GIVEN
 from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, rehearsed, work
 from tests.sdk.adk.processes import stored_session
 from tests.sdk.adk.test_inputs import Sets

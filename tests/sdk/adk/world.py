@@ -19,7 +19,8 @@ from google.genai import types
 from amends import DriverReplacedError
 from amends.adk import current_saga
 from amends.adk._payloads.arguments import Arguments
-from amends.adk._records.history import REPEATED, records, text_of
+from amends.adk._records.history import records, text_of
+from amends.adk._records.keys import REPEATED
 from amends.adk._run import CURRENT
 from amends.testing import Rehearsal, StuckError, run
 from amends.v1.saga_pb2 import Saga

@@ -8,7 +8,8 @@ from google.adk.tools.tool_confirmation import ToolConfirmation
 
 from amends.adk._internals import CONFIRMATION, ORIGINAL_CALL
 from amends.adk._payloads.arguments import InvalidInputError
-from amends.adk._records.history import STEP, ToolCall
+from amends.adk._records.history import ToolCall
+from amends.adk._records.keys import STEP
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

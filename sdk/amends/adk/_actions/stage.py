@@ -25,7 +25,8 @@ from amends.adk._internals import CALL_ID_PREFIX, CONFIRMATION, ORIGINAL_CALL, T
 from amends.adk._payloads.arguments import InvalidInputError
 from amends.adk._payloads.protobuf import Json
 from amends.adk._payloads.values import canonical
-from amends.adk._records.history import READ, STEP, writes
+from amends.adk._records.history import writes
+from amends.adk._records.keys import READ, STEP
 from amends.adk._records.outputs import SOURCE, output_delta
 from amends.adk._records.steps import Action, Request, Result, Steps, call_of, digest, read_saga, slug, stage_digest
 from amends.adk._replay.finished_turns import check_repeat

@@ -17,7 +17,8 @@ from google.adk.events import Event, EventActions
 
 from amends.adk._caller_state.assignments import Assignment, take_assignments
 from amends.adk._internals import calling_tools, is_custom
-from amends.adk._records.history import GIVEN, active_events, ancestors, is_parallel, is_within, writes
+from amends.adk._records.history import active_events, ancestors, is_parallel, is_within, writes
+from amends.adk._records.keys import GIVEN
 from amends.adk._records.outputs import UnknownValueError
 from amends.adk._restarts.reruns import ADVICE
 from amends.adk._restarts.turn_inputs import value_digest

@@ -19,7 +19,8 @@ from amends.adk._caller_state.snapshot import current_caller
 from amends.adk._callers.restarted_nodes import failed_attempts, hidden_events
 from amends.adk._callers.results import STATUSES, Outcome, outcome_state
 from amends.adk._internals import calling_tools
-from amends.adk._records.history import WRITTEN, ToolCall, descendants, text_of, tool_calls
+from amends.adk._records.history import ToolCall, descendants, text_of, tool_calls
+from amends.adk._records.keys import WRITTEN
 from amends.adk._records.steps import Steps, digest, read_saga, slug
 from amends.adk._restarts.turn_inputs import value_digest
 from amends.adk._run import call_event, new_event

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, cast
 
 from google.adk.agents.llm_agent import LlmAgent
 
-from amends.adk._records.history import READ, USER, Record, descendants, is_parallel, text_of, writes
+from amends.adk._records.history import USER, Record, descendants, is_parallel, text_of, writes
+from amends.adk._records.keys import READ
 from amends.adk._restarts.reruns import ADVICE
 from amends.adk._restarts.turn_inputs import TEXT, value_digest, value_text
 from amends.adk._stale_input import instruction_keys

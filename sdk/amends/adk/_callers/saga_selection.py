@@ -19,9 +19,6 @@ from amends.adk._callers.next_item import NextItem
 from amends.adk._callers.restarted_nodes import failed_attempts
 from amends.adk._internals import ID_MARK, is_custom, node_name
 from amends.adk._records.history import (
-    GIVEN,
-    READ,
-    STATE_KEYS,
     USER,
     History,
     Record,
@@ -34,6 +31,7 @@ from amends.adk._records.history import (
     text_of,
     tool_calls,
 )
+from amends.adk._records.keys import GIVEN, READ, STATE_KEYS
 from amends.adk._records.steps import digest, slug
 from amends.adk._repairs.resume import stored_events
 from amends.adk._restarts.reruns import ADVICE

@@ -11,7 +11,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends.adk._actions.stage import SagaStage
-from amends.adk._records.history import LAYOUT
+from amends.adk._records.keys import LAYOUT
 from amends.adk._records.steps import digest
 
 if TYPE_CHECKING:

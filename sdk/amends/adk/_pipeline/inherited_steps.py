@@ -7,7 +7,8 @@ from typing import Any
 
 from amends.adk._actions.stage import SagaStage
 from amends.adk._internals import has_own_session, is_custom
-from amends.adk._records.history import STEP, ToolCall, descendants, tool_calls
+from amends.adk._records.history import ToolCall, descendants, tool_calls
+from amends.adk._records.keys import STEP
 from amends.adk._records.steps import call_digest, call_of, read_saga
 from amends.adk._replay.own_steps import assume, recorded_steps
 from amends.adk._restarts.reruns import ADVICE

@@ -15,7 +15,8 @@ from amends.adk._actions.tool import declined
 from amends.adk._caller_state.assignments import record_assignments
 from amends.adk._caller_state.snapshot import Given, note_assigned
 from amends.adk._internals import TASK_COMPLETED, is_custom, is_interruption, patch_run_async, task_completed
-from amends.adk._records.history import IN_SAGA, RESTORED, ToolCall, ancestors, descendants, is_parallel, progress_in
+from amends.adk._records.history import ToolCall, ancestors, descendants, is_parallel, progress_in
+from amends.adk._records.keys import IN_SAGA, RESTORED
 from amends.adk._repairs.plugin import WAIT, ended_invocation, expose_work, model_failure, observe, with_watcher
 from amends.adk._repairs.resume import arrange_events, move_to_end, without_transfer
 from amends.adk._repairs.routing import misrouted_answer

@@ -11,6 +11,7 @@ from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.llm_agent import LlmAgent
 
 from amends.adk._internals import ID_MARK, is_loop, target_id
+from amends.adk._records.keys import CLOSED, CONTINUES, REPEATED, RESTORED, TEMPORARY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -21,59 +22,6 @@ if TYPE_CHECKING:
 
 USER = "user"
 RUNNING = "running"
-LOOP_EXIT = "temp:saga_loop_exit"
-"""The state key that makes ADK emit the event of a repeated escalation."""
-RESTORED = "amends.restored"
-"""On any event: the state keys that it only sets back to their earlier values."""
-TEMPORARY = "amends.temporary"
-"""On any event: the `temp:` state keys that it wrote. ADK removes them from the stored event."""
-STATE_KEYS = "amends.state_keys"
-"""On a saga's first event: the keys that the state had. Earlier releases did not record them."""
-GIVEN = "amends.given"
-"""On a saga's first event: the digests of the state's values and of the callers' last text. See `Given`."""
-LAYOUT = "amends.layout"
-"""On a saga's first event, and beside `CONTINUES`: the agents that run from there. See `layout_of`."""
-PLANS = "amends.plans"
-"""On any event: for the plans of agents that have started, the excluded fields' names and whether any has a secret."""
-STEP = "amends.step"
-"""On a stage's event: the name of the step that it ran."""
-READ = "amends.read"
-"""On a stage's event and beside an outcome: the state keys from which the run had built requests by then."""
-SUPPLIED = "amends.supplied"
-"""Under a custom agent: a callback, a plugin or a plain tool has changed the author's turn, or added a step."""
-ANSWER = "amends.answer"
-"""Under a custom agent: on a model's text that ends its turn, unless the model has more to send."""
-REMARKS = "amends.remarks"
-"""On an event with tool calls, and beside `ANSWER`: the ids of the text events before it in the same run of a turn."""
-OWN_STEPS = "saga_own_steps"
-"""A state key, because a state change is all that a tool can add to its event. ADK merges parallel calls' dicts."""
-WRITTEN = "saga_written"
-"""A state key: by sequence, the digests of what its agents wrote inside an `AgentTool`. ADK forwards no authors."""
-RECEIVED = "amends.received"
-"""On an event of its own: a step whose result the user's code has got, with the agent or tool call that got it."""
-DROPPED = "amends.dropped"
-"""On an event of its own: a custom agent that has returned, with the steps of earlier runs that it skipped."""
-PATH = "amends.path"
-"""Beside `RECEIVED`, and on the events of an agent outside `sub_agents`: the agents that were running."""
-INPUTS = "amends.inputs"
-"""On the first event of a turn under a custom agent: the digests of its input, by agent."""
-FACTS = "amends.facts"
-"""On the events of a turn under a custom agent: what `Reruns` compares, by agent."""
-REPEATED = "amends.repeated"
-"""On the end of a turn that only repeated a finished one, and so does not count."""
-CHOSE_AGAIN = "amends.chose_again"
-"""On any event: an agent whose model has given another answer to the input of an earlier run."""
-UNCLAIMED = "amends.unclaimed"
-"""Beside `INPUTS` or any state: the steps of earlier runs that this run had not claimed by then."""
-ASSUMED = "amends.assumed"
-"""On any event: an assumption about restarted code, which makes a commit unproven."""
-CONTINUES = "amends.continues"
-"""On the event that reports an outcome: agents follow it."""
-IN_SAGA = "amends.in_saga"
-"""On an event that sets `saga_abort`: a saga's agent wrote it, so it is not meant for other sagas."""
-TRANSFER = "amends.transfer_to_agent"
-CLOSED = "amends.closed"
-"""On a saga's first event: the earlier sagas whose unsent messages were sent, or reported as lost."""
 
 
 def active_events(events: Sequence[Event]) -> list[Event]:

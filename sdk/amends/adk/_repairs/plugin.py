@@ -17,21 +17,8 @@ from pydantic import TypeAdapter
 
 from amends.adk import _internals
 from amends.adk._actions.tool import SagaTool, declined
-from amends.adk._records.history import (
-    ANSWER,
-    LOOP_EXIT,
-    REMARKS,
-    STEP,
-    SUPPLIED,
-    TEMPORARY,
-    Link,
-    ancestors,
-    descendants,
-    is_parallel,
-    is_within,
-    progress_in,
-    text_of,
-)
+from amends.adk._records.history import Link, ancestors, descendants, is_parallel, is_within, progress_in, text_of
+from amends.adk._records.keys import ANSWER, LOOP_EXIT, REMARKS, STEP, SUPPLIED, TEMPORARY
 from amends.adk._records.outputs import UnknownValueError
 from amends.adk._records.steps import call_of
 from amends.adk._repairs import resume

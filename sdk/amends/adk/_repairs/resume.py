@@ -14,7 +14,8 @@ from google.adk.events import EventActions
 from google.genai import types
 
 from amends.adk._internals import CREDENTIAL
-from amends.adk._records.history import TRANSFER, USER, History, ToolCall, is_parallel, is_within, text_of, tool_calls
+from amends.adk._records.history import USER, History, ToolCall, is_parallel, is_within, text_of, tool_calls
+from amends.adk._records.keys import TRANSFER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 from google.adk.agents.llm_agent import LlmAgent
 
 from amends.adk._internals import is_call_branch, node_name
-from amends.adk._records.history import REMARKS, STEP, TRANSFER, USER, is_within, text_of, tool_calls
+from amends.adk._records.history import USER, is_within, text_of, tool_calls
+from amends.adk._records.keys import REMARKS, STEP, TRANSFER
 from amends.adk._records.steps import Request, call_digest, call_of
 from amends.adk._run import DELEGATE, Run, Turn
 from amends.errors import AmendsError

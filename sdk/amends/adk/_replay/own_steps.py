@@ -16,18 +16,8 @@ from google.adk.errors import StaleSessionError
 from google.adk.events import Event
 
 from amends.adk._internals import is_custom
-from amends.adk._records.history import (
-    ASSUMED,
-    DROPPED,
-    INPUTS,
-    OWN_STEPS,
-    PATH,
-    RECEIVED,
-    RESTORED,
-    STEP,
-    UNCLAIMED,
-    ancestors,
-)
+from amends.adk._records.history import ancestors
+from amends.adk._records.keys import ASSUMED, DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, RESTORED, STEP, UNCLAIMED
 from amends.adk._records.steps import call_of
 from amends.adk._restarts.reruns import ADVICE, CODE, STEP_NAME, fact
 from amends.adk._restarts.skipped_steps import Path, custom_children, path_of

@@ -13,7 +13,8 @@ from google.adk.agents.llm_agent import LlmAgent
 from google.genai import types
 
 from amends.adk._internals import ID_MARK, QUESTIONS
-from amends.adk._records.history import ANSWER, REMARKS, STEP, text_of
+from amends.adk._records.history import text_of
+from amends.adk._records.keys import ANSWER, REMARKS, STEP
 from amends.adk._replay.own_steps import assume
 from amends.adk._run import CURRENT, Run
 

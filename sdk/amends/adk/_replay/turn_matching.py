@@ -14,7 +14,8 @@ from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
 from amends.adk._internals import CONFIRMATION, CREDENTIAL, EXIT_LOOP, is_custom, is_parallel_agent
-from amends.adk._records.history import FACTS, descendants
+from amends.adk._records.history import descendants
+from amends.adk._records.keys import FACTS
 from amends.adk._replay.own_steps import assume, open_turns
 from amends.adk._replay.past_events import has_results, repeat_events
 from amends.adk._replay.past_state import end_replay, replay, restore

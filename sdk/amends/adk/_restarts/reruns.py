@@ -11,7 +11,8 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from amends.adk._records.history import CHOSE_AGAIN, FACTS, REPEATED, text_of
+from amends.adk._records.history import text_of
+from amends.adk._records.keys import CHOSE_AGAIN, FACTS, REPEATED
 from amends.adk._records.steps import call_of, digest
 
 if TYPE_CHECKING:

@@ -17,24 +17,8 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from amends.adk._internals import is_custom, is_under_call
-from amends.adk._records.history import (
-    ASSUMED,
-    DROPPED,
-    INPUTS,
-    LOOP_EXIT,
-    OWN_STEPS,
-    PATH,
-    RECEIVED,
-    REPEATED,
-    STEP,
-    SUPPLIED,
-    TEMPORARY,
-    UNCLAIMED,
-    ancestors,
-    descendants,
-    text_of,
-    writes,
-)
+from amends.adk._records import keys
+from amends.adk._records.history import ancestors, descendants, text_of, writes
 from amends.adk._records.steps import call_digest, call_of
 from amends.adk._restarts.ambiguous_turns import Doubts
 from amends.adk._restarts.reruns import Reruns
@@ -147,9 +131,9 @@ class Restarts:
         callers: dict[str | None, Path] = {}
         for position, event in enumerate(events):
             metadata = event.custom_metadata or {}
-            self._dropped |= metadata.get(DROPPED, {})
-            self.assumptions |= dict.fromkeys(metadata.get(ASSUMED, ()), True)
-            recorded: Path = tuple((name, custom) for name, custom in metadata.get(PATH, ()))
+            self._dropped |= metadata.get(keys.DROPPED, {})
+            self.assumptions |= dict.fromkeys(metadata.get(keys.ASSUMED, ()), True)
+            recorded: Path = tuple((name, custom) for name, custom in metadata.get(keys.PATH, ()))
             self.paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)} | self.paths
             own = recorded or self.paths.get(event.author)
             # The events of a tool's node record no path. Its steps belong to the turn of the model that called it.
@@ -159,13 +143,15 @@ class Restarts:
                 continue
             callers |= dict.fromkeys((each.id for each in event.get_function_calls()), path)
             calls = {call_digest(event.id, each.id) for each in event.get_function_calls()}
-            added = [name for name in effects if name == metadata.get(STEP) or (calls and call_of(name) in calls)]
-            listed: dict[str, str] = event.actions.state_delta.get(OWN_STEPS, {})
-            self.received.update(metadata.get(RECEIVED, ()), listed)
-            for name, owner in (dict.fromkeys(added, "") | listed | metadata.get(RECEIVED, {})).items():
+            added = [name for name in effects if name == metadata.get(keys.STEP) or (calls and call_of(name) in calls)]
+            listed: dict[str, str] = event.actions.state_delta.get(keys.OWN_STEPS, {})
+            self.received.update(metadata.get(keys.RECEIVED, ()), listed)
+            for name, owner in (dict.fromkeys(added, "") | listed | metadata.get(keys.RECEIVED, {})).items():
                 if name in effects:
-                    self._add(name, position, self.paths.get(owner, path), owner, is_finished=RECEIVED not in metadata)
-            if own and RECEIVED not in metadata:
+                    self._add(
+                        name, position, self.paths.get(owner, path), owner, is_finished=keys.RECEIVED not in metadata
+                    )
+            if own and keys.RECEIVED not in metadata:
                 self._track(event, position, path)
                 self.close(event)
 
@@ -194,10 +180,10 @@ class Restarts:
             self._unfinished.setdefault(author, position)
             self._to_continue.add(author)
         self._to_continue -= {author} if actions.end_of_agent else set()
-        is_last = STEP in (event.custom_metadata or {}) or (text_of(event) and not event.get_function_calls())
+        is_last = keys.STEP in (event.custom_metadata or {}) or (text_of(event) and not event.get_function_calls())
         if actions.end_of_agent or is_last:
             self._unfinished.pop(author, None)
-        if REPEATED in (event.custom_metadata or {}):
+        if keys.REPEATED in (event.custom_metadata or {}):
             self._turns.get(author, {}).pop(self._ends[author], None)
             self._staged.get(author, {}).pop(self._ends[author], None)
             self._outputs.get(author, {}).pop(self._ends[author], None)
@@ -226,26 +212,26 @@ class Restarts:
     def _load_turns(self, event: Event, path: Path) -> None:
         """Read what an event says about the inputs, the stages and the outputs of the turns around it."""
         metadata = event.custom_metadata or {}
-        for name, digests in metadata.get(INPUTS, {}).items():
+        for name, digests in metadata.get(keys.INPUTS, {}).items():
             if (number := self._ends[name]) not in self._turns.setdefault(name, {}):
                 self._turns[name][number] = digests
                 self._known[name, number] = self._known_at(event, self._next_turn(name).by)
-        if STEP in metadata and (children := custom_children(path)):
+        if keys.STEP in metadata and (children := custom_children(path)):
             self.sent.append(event)
             for name in children:
                 self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
         changes = {
-            key: each for key, each in event.actions.state_delta.items() if key != OWN_STEPS and writes(event, key)
+            key: each for key, each in event.actions.state_delta.items() if key != keys.OWN_STEPS and writes(event, key)
         }
-        changes = {key: _UNSTORED for key in metadata.get(TEMPORARY, ()) if key != LOOP_EXIT} | changes
+        changes = {key: _UNSTORED for key in metadata.get(keys.TEMPORARY, ()) if key != keys.LOOP_EXIT} | changes
         for name in filter(self._turns.get, custom_children(path)):  # An `after_agent_callback` writes after the end.
             self._outputs.setdefault(name, {}).setdefault(max(self._turns[name]), {}).update(changes)
             self.events.setdefault(name, {}).setdefault(max(self._turns[name]), []).append(event)
-        if SUPPLIED in metadata:
+        if keys.SUPPLIED in metadata:
             self.supplied.update(dict(path))
 
     def _known_at(self, event: Event, agent: str) -> list[str]:
-        unclaimed = (event.custom_metadata or {}).get(UNCLAIMED, ())
+        unclaimed = (event.custom_metadata or {}).get(keys.UNCLAIMED, ())
         return [name for name, each in self._earlier.items() if agent in dict(each.path) and name not in unclaimed]
 
     def continue_at(self, agent: str, point: int = _AGENT_STATE) -> None:

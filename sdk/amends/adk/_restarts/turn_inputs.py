@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 from google.adk.auth.auth_credential import AuthCredential
 
 from amends.adk._payloads.values import canonical
-from amends.adk._records.history import OWN_STEPS, RESTORED, TEMPORARY, descendants, text_of
+from amends.adk._records.history import descendants, text_of
+from amends.adk._records.keys import OWN_STEPS, RESTORED, TEMPORARY
 from amends.adk._records.steps import digest
 
 if TYPE_CHECKING:

@@ -19,25 +19,7 @@ from langgraph.pregel import Pregel
 from langgraph.types import Command, Send
 
 from amends._shared.threads import running_loop
-from amends.langgraph._internals import (
-    CALL_COUNTER,
-    CHECKPOINT_MAP_KEY,
-    DURABILITY_KEY,
-    SUBGRAPH_COUNTER,
-    TASK_KEY,
-    Unanswered,
-    current_run_id,
-    effective_input,
-    is_by_id,
-    is_call,
-    is_detached_interrupt,
-    is_out_of_steps,
-    map_writes,
-    resume_only_own_call,
-    slot_of,
-    starting_call,
-    user_frames,
-)
+from amends.langgraph import _internals
 from amends.langgraph._tasks import rollback_reasons as reasons
 from amends.langgraph._tasks.attempts import Attempt, ToolCall
 from amends.langgraph._tasks.questions import MAX_UNUSED_ANSWERS
@@ -100,15 +82,20 @@ class Tasks(GraphCallbackHandler):
         if run_id in self.state.attempts or run_id == self._root:
             return
         metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), self._parent(details)
-        task, attempt, call, digest = metadata.get(TASK_KEY), self.state.attempts.get(parent), starting_call(), None
+        task, attempt, call, digest = (
+            metadata.get(_internals.TASK_KEY),
+            self.state.attempts.get(parent),
+            _internals.starting_call(),
+            None,
+        )
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
             attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt))
             if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
                 raise self.state.refuse(attempt.parent, reasons.SEPARATE)
-            attempt.place = slot_of(metadata)
-            attempt.subgraphs_before = self._subgraphs.skip_failed_calls(task, call, SUBGRAPH_COUNTER)
-            self._subgraphs.skip_failed_calls(task, call, CALL_COUNTER)
-            if attempt.parent is not None and is_call(metadata):
+            attempt.place = _internals.slot_of(metadata)
+            attempt.subgraphs_before = self._subgraphs.skip_failed_calls(task, call, _internals.SUBGRAPH_COUNTER)
+            self._subgraphs.skip_failed_calls(task, call, _internals.CALL_COUNTER)
+            if attempt.parent is not None and _internals.is_call(metadata):
                 attempt.arguments = attempt.parent.calls.setdefault(task, "")
             if attempt.parent is not None:
                 number = attempt.parent.subgraph_number(attempt.graph) if attempt.arguments is None else ""
@@ -116,18 +103,18 @@ class Tasks(GraphCallbackHandler):
             self._protect_state(attempt, call.get("config") or {})
             self._retry_inputs.keep(run_id, task, inputs)
             self._begin(attempt)
-        elif isinstance(inputs, Command) and inputs.resume is not None and not is_by_id(inputs.resume):
+        elif isinstance(inputs, Command) and inputs.resume is not None and not _internals.is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
         elif attempt is not None and not isinstance(inputs, Command | None):  # it may be a subgraph
-            digest = self.state.digest(effective_input(inputs, call.get("self")))
+            digest = self.state.digest(_internals.effective_input(inputs, call.get("self")))
             is_node = attempt.parent is None and node_of(attempt.task) in self.subgraph_nodes
             if isinstance(call.get("self"), Pregel) and not is_node:
                 attempt.inputs[run_id] = digest
-            resume_only_own_call(call, attempt.task)
+            _internals.resume_only_own_call(call, attempt.task)
         self.state.enter(run_id, parent, attempt)
         if attempt is not None and attempt.run_id != run_id:
             job = id(call.get("self")), details.get("name"), digest
-            self.state.tree.start(run_id, job, details, current_run_id(), call.get("self"))
+            self.state.tree.start(run_id, job, details, _internals.current_run_id(), call.get("self"))
             self._keep_retry_input(run_id, parent, cast("object", inputs))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
@@ -137,7 +124,7 @@ class Tasks(GraphCallbackHandler):
         digest = self.state.digest([serialized.get("name"), details.get("inputs") or input_str])
         call_id = details.get("tool_call_id")
         self.state.enter(run_id, parent, attempt, ToolCall(call_id, digest) if call_id else None)
-        self.state.tree.start(run_id, call_id or digest, details, current_run_id())
+        self.state.tree.start(run_id, call_id or digest, details, _internals.current_run_id())
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **details: Any) -> None:
         if (attempt := self.state.attempts.get(run_id)) is not None:
@@ -147,7 +134,7 @@ class Tasks(GraphCallbackHandler):
 
     def on_question(self, question: object) -> object:
         """Return the answer for an `interrupt()`, or note that it is about to raise."""
-        if (attempt := self.state.attempts.get(run_id := current_run_id())) is None:
+        if (attempt := self.state.attempts.get(run_id := _internals.current_run_id())) is None:
             raise self.state.errors.setdefault("", GraphRunError(reasons.DETACHED.format("interrupt()")))
         self.state.check_not_asked()
         key = attempt.key(self.state.digest([question, self.state.tool_calls.get(run_id, ToolCall()).digest]))
@@ -159,12 +146,12 @@ class Tasks(GraphCallbackHandler):
             raise self.state.refuse(attempt, reasons.CHANGING)
         self._interrupted(attempt)
         ASKED.set(attempt)
-        return Unanswered(self.state.questions.ask(attempt.task, key, position))
+        return _internals.Unanswered(self.state.questions.ask(attempt.task, key, position))
 
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
-        if (caller := self.state.attempts.get(current_run_id())) is not None:
-            self._callers[task], caller.sources[task] = caller, current_run_id()
+        if (caller := self.state.attempts.get(_internals.current_run_id())) is not None:
+            self._callers[task], caller.sources[task] = caller, _internals.current_run_id()
             caller.calls[task] = digest = self.state.digest(arguments)
             for failed in caller.retried_by(task):
                 self.state.tree.replace(failed.run_id)
@@ -197,7 +184,7 @@ class Tasks(GraphCallbackHandler):
         if (attempt := self.state.attempts.get(run_id)) and attempt.run_id in (run_id, details.get("parent_run_id")):
             attempt.routes |= _routes(outputs)  # the node's result, or that of its conditional edge
             attempt.has_goto = bool(_routes(outputs))  # the node's result comes last
-            if is_out_of_steps(outputs):
+            if _internals.is_out_of_steps(outputs):
                 self.state.refuse(attempt, reasons.OUT_OF_STEPS)
             if attempt.run_id == run_id and (held := self.state.questions.held(*attempt.prefixes)):
                 # The task has restarted for another task's answer, and has not asked again.
@@ -216,7 +203,7 @@ class Tasks(GraphCallbackHandler):
             return
         if not isinstance(error, ParentCommand):
             self.state.tree.failed[run_id] = error
-        if is_detached_interrupt(error):
+        if _internals.is_detached_interrupt(error):
             self.state.refuse(attempt, reasons.DETACHED.format("interrupt() in {}"))
         elif isinstance(error, GraphInterrupt):
             self._interrupted(attempt)
@@ -224,7 +211,7 @@ class Tasks(GraphCallbackHandler):
 
     def expect_await(self, call: str) -> Callable[[], object]:
         """Count a new coroutine as unfinished work of the current task. Return the function to call when it starts."""
-        attempt, token = self.state.attempts.get(current_run_id()), uuid4().hex
+        attempt, token = self.state.attempts.get(_internals.current_run_id()), uuid4().hex
         unfinished = attempt.unfinished if attempt else {}
         unfinished[token] = reasons.NOT_AWAITED.format(call, node_of(attempt.task if attempt else ""))
         return lambda: unfinished.pop(token)
@@ -237,13 +224,13 @@ class Tasks(GraphCallbackHandler):
     def _protect_state(self, attempt: Attempt, config: Mapping[str, Any]) -> None:
         """Keep a change in place out of the values that a restart loads."""
         address = config.get("configurable", {})
-        if address.get(DURABILITY_KEY) == "exit" and self.state.writes.has_checkpointer(attempt.graph):
+        if address.get(_internals.DURABILITY_KEY) == "exit" and self.state.writes.has_checkpointer(attempt.graph):
             raise self.state.refuse(attempt.nesting[0], reasons.UNSTORED)
-        parents = dict(address.get(CHECKPOINT_MAP_KEY, {}))
+        parents = dict(address.get(_internals.CHECKPOINT_MAP_KEY, {}))
         if (own := parents.pop(attempt.graph, "")) not in parents.values():
             attempt.checkpoint_id = own
         if address and attempt.arguments is not None:
-            map_writes(config, copied)  # a sync subgraph calls the checkpointer only in a background thread
+            _internals.map_writes(config, copied)  # a sync subgraph calls the checkpointer only in a background thread
 
     def _begin(self, attempt: Attempt) -> None:
         self.started = True
@@ -264,8 +251,8 @@ class Tasks(GraphCallbackHandler):
 
     def _parent(self, details: dict[str, Any]) -> UUID | None:
         """Return the run that starts a runnable. The event names none if the config has replaced the callbacks."""
-        parent = self.state.tree.parent(details.get("parent_run_id"), current_run_id())
-        return parent if parent in self.state.attempts or parent == self._root else current_run_id()
+        parent = self.state.tree.parent(details.get("parent_run_id"), _internals.current_run_id())
+        return parent if parent in self.state.attempts or parent == self._root else _internals.current_run_id()
 
     def _interrupted(self, attempt: Attempt) -> None:
         for each in attempt.nesting:
@@ -286,7 +273,7 @@ class Tasks(GraphCallbackHandler):
         if attempt.arguments is not None or not restarts:
             del self.state.attempts[run_id]
             if error is not None:
-                attempt.error, attempt.frames = error, len(user_frames(error))
+                attempt.error, attempt.frames = error, len(_internals.user_frames(error))
                 attempt.routes |= _routes(cast("Any", error).args) if isinstance(error, ParentCommand) else set()
                 if self.state.questions.held(*attempt.prefixes):
                     attempt.unfinished.setdefault(attempt.task, reasons.VANISHED.format(node_of(attempt.task)))
