@@ -33,6 +33,7 @@ from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     NodeFencedError,
 )
+from amends_coordinator.read_only import serve_read_only
 from amends_coordinator.security import Security
 from amends_coordinator.settings import Settings, SettingsError, misspelt
 from amends_coordinator.system import SystemClock
@@ -63,6 +64,7 @@ __all__ = [
     "migrate",
     "run",
     "serve",
+    "serve_read_only",
     "standard_logging",
 ]
 

@@ -40,6 +40,7 @@ class ApiSettings:
     default_response_limit_bytes: int | None = None
     propagators: frozenset[str] = PROPAGATORS
     unix_address: str = ""
+    read_only: bool = False
     sampling: Sampling | None = None
     development: bool = False
     health_port: int = 0

@@ -15,7 +15,7 @@ from amends._shared.tls.files import METADATA_OPTIONS
 from amends._shared.tracing import untraced
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
 from amends_coordinator.grpc_api.access import AccessControl
-from amends_coordinator.grpc_api.errors import status_of, to_status
+from amends_coordinator.grpc_api.errors import UnimplementedError, status_of, to_status
 from amends_coordinator.grpc_api.handlers import service_handler, with_deferred_read
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
@@ -62,6 +62,9 @@ PAYLOAD_METHODS = frozenset(
 )
 """The methods whose requests are read only when there is room."""
 
+READ_PREFIXES = ("Get", "List", "Wait", "Watch", "ServerReflection")
+"""A read-only server has only the methods with these names."""
+
 FLUSH_S = 0.5
 """Time for the last responses to be sent at shutdown. Open streams are then cancelled."""
 
@@ -103,8 +106,9 @@ class ApiServer(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Route a call to the current incarnation."""
         if self._api is None:
-            refuse: Any = _refuse_unavailable  # Any: the stubs only describe sync handlers
-            return grpc.stream_stream_rpc_method_handler(refuse)
+            return _refusing(LedgerUnavailableError("the ledger is not open"))
+        if self._settings.read_only and not handler_call_details.method.rpartition("/")[2].startswith(READ_PREFIXES):
+            return _refusing(UnimplementedError(handler_call_details.method))
         found = next(filter(None, (each.service(handler_call_details) for each in self._api.handlers)), None)
         if found is None:
             return None
@@ -163,8 +167,12 @@ def _listen(
         raise CannotListenError(f"can't listen on port {port} of {host}; choose another address or port") from error
 
 
-async def _refuse_unavailable(_: object, context: Context) -> None:
-    await context.abort_with_status(to_status(status_of(LedgerUnavailableError("the ledger is not open"))))
+def _refusing(error: Exception) -> grpc.RpcMethodHandler[Any, Any]:
+    async def refuse(_: object, context: Context) -> None:
+        await context.abort_with_status(to_status(status_of(error)))
+
+    untyped: Any = refuse  # Any: the stubs only describe sync handlers
+    return grpc.stream_stream_rpc_method_handler(untyped)
 
 
 def target(host: str, port: int) -> str:

@@ -53,6 +53,16 @@ def open_ledger(
     return SqlLedger(dialect, batch_written=batch_written, letters_opened=letters_opened, application=application)
 
 
+def open_read_only(url: str, *, schema: str, key_file: str) -> Ledger:
+    """Like `open_ledger`, for a SQL ledger that is only read."""
+    from amends_coordinator.ledger.sql.encryption import load_keyring
+    from amends_coordinator.ledger.sql.ledger import ReadOnlyLedger
+
+    dialect = dialect_of(url, schema=schema)
+    dialect.keyring = load_keyring(key_file)
+    return ReadOnlyLedger(dialect)
+
+
 def upgrade(url: str, *, schema: str = "", embedded: bool = False) -> None:
     """Create the ledger or upgrade it to this release's revision. Safe to repeat.
 

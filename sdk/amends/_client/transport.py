@@ -384,6 +384,8 @@ def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tupl
     if code is StatusCode.UNAVAILABLE and _NOT_CONNECTED.search(text):
         if cause := tls_cause(text, secure=secure):
             return "NO_COORDINATOR", f"no coordinator answers at {target}; {cause}"
+        if target.startswith("unix:"):
+            return "NO_COORDINATOR", f"no coordinator answers at {target}; start the application that embeds it"
         return "NO_COORDINATOR", f"no coordinator answers at {target}; start one with `amends dev` or check the address"
     if code is StatusCode.DEADLINE_EXCEEDED:
         return "NO_ANSWER", f"the coordinator at {target} did not answer in time"

@@ -61,7 +61,7 @@ class NodeSockets:
     async def keep_link(self) -> None:
         """Take the link whenever its node has gone, until cancelled or until the sockets are deleted."""
         while self._refresh():
-            if not self._has_link() and not _listens(self.link):
+            if not self._has_link() and not listens(self.link):
                 self.take_link()
             await asyncio.sleep(LINK_CHECK_S)
         log.error(
@@ -92,7 +92,7 @@ class NodeSockets:
         for kind in ("api", "steps", "link", "ledger"):
             for path in self.link.parent.glob(f"{kind}-{'[0-9a-f]' * 16}"):
                 with suppress(OSError):
-                    if path.lstat().st_mtime < time.time() - STALE_AFTER_S and not _listens(path):
+                    if path.lstat().st_mtime < time.time() - STALE_AFTER_S and not listens(path):
                         path.unlink()
 
     def _has_link(self) -> bool:
@@ -102,7 +102,7 @@ class NodeSockets:
             return False
 
 
-def _listens(path: Path) -> bool:
+def listens(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         try:

@@ -19,20 +19,28 @@ from amends._operator.connection import CALL_TIMEOUT_S, RETRIED_REASONS, Connect
 from amends._operator.errors import CommandError
 from amends._shared.formats import cut
 from amends._shared.inputs import clean
-from amends.errors import CoordinatorError, CoordinatorUnavailableError, EmbeddedError, InvalidAddressError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidAddressError, NotYetError
 
 DEFAULT_COORDINATOR = "localhost:7070"
 
 
-def _resolve_ledger_url(address: str) -> str:
-    """Replace a ledger's URL with the socket of the application that embeds it."""
-    address = clean(address)
-    if not address.lower().startswith(("sqlite", "postgres")) or "://" not in address:
-        return address
-    try:
-        return amends.embedded_address(address)
-    except EmbeddedError as error:
-        raise CommandError(str(error)) from error
+def is_ledger_url(address: str) -> bool:
+    return address.lower().startswith(("sqlite", "postgres")) and "://" in address
+
+
+def _is_ledger_alone(address: str) -> bool:
+    """Whether this is the URL of a ledger that no application on this machine runs."""
+    if not is_ledger_url(address):
+        return False
+    from amends._embedded.ledger_reader import is_running  # slow to import
+
+    return not is_running(address)
+
+
+def _note_read_only(address: str) -> str:
+    if _is_ledger_alone(address := clean(address)):
+        typer.echo("No application on this machine answers for this ledger, so it is opened read-only.", err=True)
+    return address
 
 
 Coordinator = Annotated[
@@ -40,20 +48,21 @@ Coordinator = Annotated[
     typer.Option(
         envvar="AMENDS_COORDINATOR",
         metavar="HOST:PORT",
-        callback=_resolve_ledger_url,
-        help="Address of the coordinator, a comma-separated list, or the ledger URL of an embedded one.",
+        callback=_note_read_only,
+        help="Address of the coordinator, a comma-separated list, or a ledger's URL.",
     ),
 ]
 credential_options: ContextVar[dict[str, object]] = ContextVar("credential_options")
 """The global options of the running command, as overrides for `Credentials.from_env`."""
 
 SET_ADDRESS = "Set the address with --coordinator or AMENDS_COORDINATOR."
+USE_LEDGER = "For an embedded or stopped coordinator, give its ledger's URL, such as sqlite:///sagas.db."
 FIND_EMBEDDED = (
     "Start the application. Then run this on its machine and as its user, with its ledger URL, AMENDS_LEDGER_SCHEMA "
     "and AMENDS_SOCKET_DIR."
 )
 TRANSPORT_ADVICE = {
-    "NO_COORDINATOR": SET_ADDRESS,
+    "NO_COORDINATOR": f"{SET_ADDRESS} {USE_LEDGER}",
     "NOT_A_COORDINATOR": SET_ADDRESS,
     "NO_ANSWER": "The request may have taken effect. Check the coordinator's health, then try again.",
     "UNKNOWN": "Check the address, then the logs of the coordinator and of any proxy.",
@@ -82,7 +91,25 @@ ADVICE = {
 
 @asynccontextmanager
 async def connect(address: str) -> AsyncGenerator[Connection]:
-    """Open a connection. A `CoordinatorError` that leaves the block becomes a `CommandError`."""
+    """Open a connection. A `CoordinatorError` that leaves the block becomes a `CommandError`.
+
+    A ledger's URL leads to the application that embeds it. Without one, this process serves the read RPCs itself.
+    """
+    if not _is_ledger_alone(address):
+        async with _connect(amends.embedded_address(address) if is_ledger_url(address) else address) as connection:
+            yield connection
+        return
+    from amends._embedded.ledger_reader import read_ledger
+
+    async with read_ledger(address) as reader, _connect(reader, source="the ledger") as connection:
+        try:
+            yield connection
+        except NotYetError as error:
+            raise CommandError("This command needs a running coordinator.", FIND_EMBEDDED) from error
+
+
+@asynccontextmanager
+async def _connect(address: str, source: str = "") -> AsyncGenerator[Connection]:
     try:
         check_target(address)
     except InvalidAddressError as error:
@@ -91,7 +118,7 @@ async def connect(address: str) -> AsyncGenerator[Connection]:
     try:
         yield connection
     except CoordinatorError as error:
-        raise CommandError(*_explain(error, address)) from error
+        raise CommandError(*_explain(error, address, source or f"the coordinator at {address}")) from error
     finally:
         await connection.close()
 
@@ -120,14 +147,14 @@ def call(
     return asyncio.run(send())
 
 
-def _explain(error: CoordinatorError, address: str) -> Iterator[str]:
+def _explain(error: CoordinatorError, address: str, source: str) -> Iterator[str]:
     message = cut(error.message, 2_048)
     if error.reason in TRANSPORT_ADVICE:
         yield f"{message} ({cut(error.what_to_do, 512)})" if error.reason == "NO_COORDINATOR" else message
         is_embedded = error.reason == "NO_COORDINATOR" and address.startswith("unix:") and "/ledger-" in address
         yield FIND_EMBEDDED if is_embedded else TRANSPORT_ADVICE[error.reason]
         return
-    yield f"the coordinator at {address} refused: {message} ({error.reason})"
+    yield f"{source} refused: {message} ({error.reason})"
     for field in error.fields:
         if field.description not in message:
             yield f"  {cut(field.path)}: {cut(field.description, 512)}"

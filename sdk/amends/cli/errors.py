@@ -11,7 +11,7 @@ from typer.core import TyperGroup
 from amends._operator.errors import CommandError
 from amends._shared.formats import cut, escape
 from amends._shared.inputs import BOM
-from amends.errors import CredentialsError
+from amends.errors import CredentialsError, EmbeddedError
 
 
 class PlainErrors(TyperGroup):
@@ -29,7 +29,7 @@ class PlainErrors(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         try:
             return super().invoke(ctx)
-        except CredentialsError as error:
+        except (CredentialsError, EmbeddedError) as error:
             typer.echo(escape(str(error)), err=True)
             raise typer.Exit(1) from error
         except CommandError as error:

@@ -61,7 +61,7 @@ def test_connection_refused(runner: CliRunner) -> None:
         port = listener.getsockname()[1]
     lines = list_at(runner, f"localhost:{port}")
     assert lines[0].startswith(f"no coordinator answers at localhost:{port}; start one with `amends dev`")
-    assert lines[1:] == ["Set the address with --coordinator or AMENDS_COORDINATOR."]
+    assert lines[1].startswith("Set the address with --coordinator or AMENDS_COORDINATOR. For an embedded or stopped")
 
 
 @pytest.mark.parametrize(

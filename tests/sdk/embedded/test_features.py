@@ -116,7 +116,7 @@ async def test_cli_and_console_find_the_application_by_its_ledger_url(url, tmp_p
         return asyncio.to_thread(CliRunner().invoke, app, [*words, "--coordinator", "sqlite:///sagas.db"])
 
     monkeypatch.chdir(tmp_path)
-    assert "Start the application" in (await cli("saga", "list")).output
+    assert "there is no ledger" in (await cli("saga", "list")).output
     async with serve_console(Config(coordinator=amends.embedded_address(url), port=0)) as console:
         async with amends.embedded(url, services=SERVICES) as client:
             await client.start(approve, Order(), saga_id="waiting")

@@ -8,8 +8,10 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from amends import Committed, Compensated, CompensationFailed, Retry, SagaClient
+from amends.cli.connection import connect
 from amends.v1 import operator_service_pb2 as operator_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_service_pb2 import ListSagaDefinitionsRequest, ListSagasRequest
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError
 from scenario.v1.scenario_pb2 import ScenarioInput
@@ -68,6 +70,16 @@ async def retry_dead_letter(address):
         )
 
 
+async def assert_readable_without_migration(url, ended):
+    async with connect(url) as api:
+        assert_contains(MessageToDict(await api.get(ended.saga_id)), MessageToDict(ended))
+        for filters in (ListSagasRequest(), ListSagasRequest(labels={"team": "a"})):
+            assert {saga.saga_id async for saga in api.newest_sagas(filters, 10)} == set(SAGAS)
+        assert len((await api.operator.ListDeadLetters(operator_pb2.ListDeadLettersRequest())).dead_letters) == 1
+        assert len((await api.operator.ListNodes(operator_pb2.ListNodesRequest())).nodes) == 1
+        assert (await api.sagas.ListSagaDefinitions(ListSagaDefinitionsRequest())).definitions
+
+
 async def test_released_ledger_opens_and_its_sagas_finish(each_release, ledger_url, tmp_path):
     """S2, S8, S9, L1: an upgrade changes no ended saga, finishes the others and repeats no effect."""
     old = python_path(each_release)
@@ -86,6 +98,7 @@ async def test_released_ledger_opens_and_its_sagas_finish(each_release, ledger_u
         await scene.start_participant()
         before = await fill_ledger(scene)
         await scene.coordinator.kill()
+        await assert_readable_without_migration(ledger_url, before["compensated"])
 
         scene.script()
         await migrate(ledger_url, "")

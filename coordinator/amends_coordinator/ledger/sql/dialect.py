@@ -153,6 +153,9 @@ class SqlDialect(Protocol):
     def check_location(self, *, must_exist: bool) -> None:
         """Raise `LedgerSchemaError` for problems that are visible without connecting."""
 
+    def make_read_only(self) -> None:
+        """Keep later readers from creating or changing any file. Raises `LedgerSchemaError` for a missing one."""
+
     def prepare_database(self, connection: Connection, *, create: bool) -> None:
         """Raise `LedgerSchemaError` if the database cannot hold a ledger. With `create`, set up for migrations."""
 

@@ -28,8 +28,8 @@ BATCH_ROWS = 50
 _KEYS = schema.encryption_key
 
 
-def register_key(connection: Connection, dialect: SqlDialect, writer: str) -> None:
-    """Check that the keyring has every key in use, and record its active key."""
+def require_keys(connection: Connection, dialect: SqlDialect) -> None:
+    """Check that the keyring has every key in use."""
     keyring = dialect.keyring
     for key_id, fingerprint in connection.execute(select(_KEYS.c.key_id, _KEYS.c.fingerprint).distinct()):
         if keyring.fingerprints.get(key_id) != fingerprint:
@@ -38,6 +38,12 @@ def register_key(connection: Connection, dialect: SqlDialect, writer: str) -> No
                 f"the ledger at {dialect.place} is encrypted with key {key_id}, but AMENDS_ENCRYPTION_KEY_FILE "
                 f"{problem}. Restore the key; no data was changed"
             )
+
+
+def register_key(connection: Connection, dialect: SqlDialect, writer: str) -> None:
+    """Check the keyring, and record its active key."""
+    require_keys(connection, dialect)
+    keyring = dialect.keyring
     row = {"writer": writer, "key_id": keyring.active, "fingerprint": keyring.fingerprints[keyring.active]}
     connection.execute(dialect.insert_new(_KEYS), row)
 

@@ -16,13 +16,14 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.claims import ClaimSelector, resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import handover, holds, membership, migrate, sizes
-from amends_coordinator.ledger.sql.key_rotation import register_key
-from amends_coordinator.ledger.sql.read import dead_letters, reads
+from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
+from amends_coordinator.ledger.sql.read import dead_letters, older_schema, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
 from amends_coordinator.ledger.sql.read.payloads import INLINE_BYTES, LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.recent_sagas import RecentSagas
+from amends_coordinator.ledger.sql.schema import REVISION
 from amends_coordinator.ledger.sql.write import commands, tasks
 from amends_coordinator.ledger.sql.write.batch import Applied
 from amends_coordinator.ledger.sql.write.commands import SagaLockedError
@@ -32,6 +33,7 @@ from amends_coordinator.ports.ledger import (
     UNLIMITED_QUOTA,
     AbortResult,
     LedgerError,
+    LedgerSchemaError,
     LedgerUnavailableError,
     NodeFencedError,
     Started,
@@ -100,12 +102,20 @@ LOCKED_PAUSE_S = 0.05
 class _Access:
     """The resources of an open ledger."""
 
-    def __init__(self, *, node: NodeId, lock: Lock | None, writer: Writer, pool: ReadPool, plans: PlanCache) -> None:
+    def __init__(
+        self, *, node: NodeId, lock: Lock | None, writer: Writer | None, pool: ReadPool, plans: PlanCache
+    ) -> None:
         self.node = node
         self.lock = lock
-        self.writer = writer
+        self._writer = writer
         self.pool = pool
         self.plans = plans
+
+    @property
+    def writer(self) -> Writer:
+        if self._writer is None:
+            raise WriteRefusedError("this ledger is open only for reading")
+        return self._writer
 
     async def release(self, begin: Callable[[Connection], handover.Release | None], *, whole: bool = True) -> None:
         """Run a release, or only its first page. Decisions that are already queued commit before that page."""
@@ -555,6 +565,33 @@ class SqlLedger:
         if stored is None:
             raise WriteRefusedError(f"saga {saga_id} was not changed: the ledger has no saga with this id")
         return stored
+
+
+class ReadOnlyLedger(SqlLedger):
+    """A ledger of this or an earlier release, without a lock, a node row or a writer. Nodes may use it meanwhile."""
+
+    @property
+    def shared(self) -> bool:
+        return False  # A reader joins no cluster.
+
+    async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:
+        del lease_s
+        self._dialect.make_read_only()
+        if (revision := await to_thread(migrate.stored_revision, self._dialect)) is None:
+            raise LedgerSchemaError(f"the database at {self._dialect.place} has no ledger in it")
+        pool = ReadPool(self._dialect, connections=1, writer=None)
+        self._access = _Access(node=node, lock=None, writer=None, pool=pool, plans=PlanCache(plans))
+        try:
+            if revision < REVISION:
+                await pool.run(older_schema.adapt_queries)
+            await pool.run(partial(require_keys, dialect=self._dialect))
+        except BaseException:
+            await self.close()
+            raise
+
+    async def close(self) -> None:
+        access, self._access = self._opened(), None
+        await to_thread(access.pool.close)
 
 
 def _readable(results: Mapping[SagaId, StoredSaga | UnreadableSagaError], saga_id: SagaId) -> StoredSaga | None:

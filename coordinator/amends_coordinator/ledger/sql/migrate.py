@@ -62,16 +62,7 @@ def require_schema(dialect: SqlDialect) -> None:
         LedgerSchemaError: The ledger is missing, corrupt or at an unsupported revision.
         LedgerUnavailableError: The database cannot be read.
     """
-    engine = dialect.reader_engine(1)
-    try:
-        with engine.connect() as connection:
-            dialect.begin_read(connection)
-            dialect.prepare_database(connection, create=False)
-            found = _revision(connection, dialect) or _legacy_revision(connection)
-    except DBAPIError as error:
-        raise startup_error(dialect, error) from error
-    finally:
-        engine.dispose()
+    found = stored_revision(dialect)
     if found is None:
         raise LedgerSchemaError(f"the database at {dialect.place} has no ledger in it: run `amends migrate`")
     if found < REVISION:
@@ -81,6 +72,20 @@ def require_schema(dialect: SqlDialect) -> None:
                 "run `amends migrate`"
             )
         _upgrade(dialect)
+
+
+def stored_revision(dialect: SqlDialect) -> str | None:
+    """Return the ledger's revision, or None if there is no ledger. Raises the errors of `require_schema`."""
+    engine = dialect.reader_engine(1)
+    try:
+        with engine.connect() as connection:
+            dialect.begin_read(connection)
+            dialect.prepare_database(connection, create=False)
+            return _revision(connection, dialect) or _legacy_revision(connection)
+    except DBAPIError as error:
+        raise startup_error(dialect, error) from error
+    finally:
+        engine.dispose()
 
 
 def keeps_whole_responses(connection: Connection) -> bool:

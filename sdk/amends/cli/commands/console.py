@@ -9,11 +9,12 @@ from typing import Annotated
 
 import typer
 
+import amends
 from amends._connection.channel import check_target
 from amends._console.config import DEFAULT_PORT, Config
 from amends._operator.errors import CommandError
 from amends._shared.inputs import variable
-from amends.cli.connection import DEFAULT_COORDINATOR, SET_ADDRESS, Coordinator, credential_options
+from amends.cli.connection import DEFAULT_COORDINATOR, SET_ADDRESS, Coordinator, credential_options, is_ledger_url
 from amends.cli.options import TRACE_URL, TraceUrl, trimmed
 from amends.errors import CredentialsError, InvalidAddressError
 
@@ -41,6 +42,8 @@ def console(
     """
     if not has_console_extra():
         raise CommandError('This command needs the console extra. In a checkout, run: pip install ".[console]"')
+    if is_ledger_url(coordinator):
+        coordinator = amends.embedded_address(coordinator)
     try:
         check_target(coordinator)
     except InvalidAddressError as error:

@@ -19,7 +19,7 @@ from amends._shared.formats import LONGEST_NAME, cut, instant
 from amends.cli.commands.check import Targets, checked, checked_definition
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import candidates
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, is_ledger_url
 from amends.cli.options import DEFAULT_LIMIT, command_group, trimmed
 from amends.cli.render.check_report import Checked, print_report
 from amends.cli.render.show import columns, console, print_lines
@@ -147,4 +147,4 @@ def get(
     if as_json:
         typer.echo(dump_json(MessageToDict(found, preserving_proto_field_name=True, descriptor_pool=pool_of(found))))
     else:
-        print_report(checked_definition(found, coordinator), console())
+        print_report(checked_definition(found, "the ledger" if is_ledger_url(coordinator) else coordinator), console())

@@ -147,6 +147,9 @@ class PostgresqlDialect:
     def check_location(self, *, must_exist: bool) -> None:
         """A server can only be checked by connecting."""
 
+    def make_read_only(self) -> None:
+        """Every reader's transaction is READ ONLY already."""
+
     def prepare_database(self, connection: Connection, *, create: bool) -> None:
         encoding = connection.exec_driver_sql("SHOW server_encoding").scalar_one()
         if encoding != "UTF8":

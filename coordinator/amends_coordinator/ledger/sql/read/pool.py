@@ -43,7 +43,9 @@ class Committer(Protocol):
 
 
 class ReadPool:
-    def __init__(self, dialect: SqlDialect, *, connections: int, writer: Committer) -> None:
+    """Runs queries. Without a `writer`, it does not confirm them."""
+
+    def __init__(self, dialect: SqlDialect, *, connections: int, writer: Committer | None) -> None:
         self._dialect = dialect
         self._writer = writer
         self._engine = dialect.reader_engine(connections)
@@ -91,14 +93,14 @@ class ReadPool:
 
     def _execute(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
         running.generation = self._generation
-        wanted = (running.generation, self._writer.server)
+        wanted = (running.generation, self._writer and self._writer.server)
         with self._engine.connect() as connection:
             while connection.info.setdefault("generation", wanted) != wanted:
                 connection.invalidate()  # Its next use takes another connection from the pool, or a new one.
             running.callback = self._dialect.interrupter(connection)
             try:
                 self._dialect.begin_read(connection)
-                if (server := self._dialect.server(connection)) is not None:
+                if self._writer is not None and (server := self._dialect.server(connection)) is not None:
                     running.confirmed = self._writer.confirm_read(server)
                 return query(connection)
             finally:

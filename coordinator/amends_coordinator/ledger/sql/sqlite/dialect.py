@@ -103,6 +103,18 @@ class SqliteDialect:
             problem = "it is a directory, not a file" if is_directory else "no permission to read and write the file"
         raise LedgerSchemaError(f"the ledger at {self.place} can't be used: {problem}; fix that or use another file")
 
+    def make_read_only(self) -> None:
+        path = os.path.realpath(self.path)
+        if not os.access(path, os.R_OK):
+            raise LedgerSchemaError(f"there is no ledger at {path} that this user can read")
+        if Path(f"{path}-wal").exists():
+            options = {"mode": "ro"}  # Otherwise the last connection would checkpoint the log of a crashed node.
+        elif os.access(path, os.W_OK) and os.access(Path(path).parent, os.W_OK):
+            options = {"mode": "rw"}  # With "ro", SQLite would leave its -wal and -shm files behind.
+        else:
+            options = {"immutable": "1"}
+        self._url = self._url.set(database=Path(path).as_uri(), query={"uri": "true", **options})
+
     def prepare_database(self, connection: Connection, *, create: bool) -> None:
         """Any SQLite file can hold a ledger."""
 

@@ -1,0 +1,99 @@
+"""The CLI reads a ledger that no application runs."""
+
+import asyncio
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import amends
+from amends.cli.app import app
+from tests.sdk.embedded.shop import BOUND, SERVICES, Order, approve, calls, files_in
+from tests.support.waiting import eventually
+
+READS = [
+    "saga list",
+    "saga get waiting",
+    "definition list",
+    "definition get approve",
+    "deadletter list",
+    "participant list",
+    "hold list",
+    "whoami",
+]
+
+
+def cli(url, command):
+    return asyncio.to_thread(CliRunner().invoke, app, [*command.split(), "--coordinator", url], catch_exceptions=False)
+
+
+async def start_waiting(client):
+    handle = await client.start(approve, Order("visa"), saga_id="waiting")
+    await eventually(lambda: calls, what="the first step")
+    return handle
+
+
+def contents(folder):
+    """Readers take their locks in SQLite's shared-memory file."""
+    return {path.name: path.name.endswith("-shm") or path.read_bytes() for path in files_in(folder)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["stopped", "crashed"])
+async def test_commands_read_the_ledger_and_change_no_file(tmp_path, sockets, monkeypatch, state):
+    (tmp_path / "stopped").mkdir()
+    async with amends.embedded(f"sqlite:///{tmp_path}/stopped/a #1.db", services=SERVICES) as client:
+        await start_waiting(client)
+        shutil.copytree(tmp_path / "stopped", tmp_path / "crashed")
+    url, before = f"sqlite:///{tmp_path}/{state}/a #1.db", contents(tmp_path / state)
+    monkeypatch.setenv("AMENDS_START_HELD", "true")
+    for command in READS:
+        result = await cli(url, command)
+        assert (result.exit_code, result.stderr.count("read-only")) == (0, 1), result.output
+    assert json.loads((await cli(url, "saga get waiting --json")).stdout)["input"]["card"] == "visa"
+    for command in ("saga abort waiting --reason test", "saga start approve --input {}"):
+        result = await cli(url, command)
+        assert result.exit_code == 1
+        assert "Start the application" in result.stderr
+    assert contents(tmp_path / state) == before
+    assert (calls, files_in(sockets)) == (["reserve waiting"], [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("database", ["url", "postgres_database"])
+async def test_reading_does_not_disturb_an_application_elsewhere(request, database, sockets, monkeypatch):
+    url = request.getfixturevalue(database)
+    async with amends.embedded(url, services=SERVICES) as client:
+        handle = await start_waiting(client)
+        monkeypatch.setenv("AMENDS_SOCKET_DIR", str(Path(sockets, "other")))
+        nodes = json.loads((await cli(url, "node list --all --json")).stdout)["nodes"]
+        assert [node["fenced"] for node in nodes] == [False]
+        watching = asyncio.create_task(cli(url, "saga watch waiting"))
+        await eventually(lambda: files_in(Path(sockets, "other")), what="the reader's socket")
+        await handle.signal("approval", Order())
+        await handle.result(BOUND)
+        assert (await watching).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("content", "message"), [(None, "there is no ledger"), (b"", "has no ledger"), (b"x" * 999, "not a SQLite")]
+)
+async def test_wrong_file_is_named_and_left_alone(url, tmp_path, content, message):
+    if content is not None:
+        (tmp_path / "sagas.db").write_bytes(content)
+    before, result = contents(tmp_path), await cli(url, "saga list")
+    assert result.exit_code == 1
+    assert message in result.stderr
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.slow
+async def test_encrypted_ledger_needs_its_key(url, tmp_path, monkeypatch):
+    (tmp_path / "keys").write_text(CliRunner().invoke(app, ["key", "create"]).stdout)
+    async with amends.embedded(url, services=SERVICES, settings={"encryption_key_file": f"{tmp_path}/keys"}) as client:
+        await start_waiting(client)
+    assert "AMENDS_ENCRYPTION_KEY_FILE" in (await cli(url, "saga list")).stderr
+    monkeypatch.setenv("AMENDS_ENCRYPTION_KEY_FILE", f"{tmp_path}/keys")
+    assert "visa" in (await cli(url, "saga get waiting --json")).stdout
