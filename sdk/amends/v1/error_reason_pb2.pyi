@@ -43,8 +43,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_PARTICIPANT_NOT_FOUND: _ErrorReason.ValueType  # 6
     """NOT_FOUND: No participant has the name in `ResourceInfo`. Register it first."""
     ERROR_REASON_SAGA_ID_IN_USE: _ErrorReason.ValueType  # 7
-    """ALREADY_EXISTS: The saga id was used with a different definition or input. Use a new id. Example: `order-1042` was
-    started with amount 10 and is started again with amount 99.
+    """ALREADY_EXISTS: The saga id was used with a different definition or input. Inspect that saga, because another id
+    would run the steps again. Example: `order-1042` was started with amount 10 and is started again with amount 99.
     """
     ERROR_REASON_DESCRIPTOR_CONFLICT: _ErrorReason.ValueType  # 8
     """FAILED_PRECONDITION: A type or method is wire-incompatible with another live participant's version of it. Make them
@@ -163,8 +163,8 @@ ERROR_REASON_DEFINITION_NOT_FOUND: ErrorReason.ValueType  # 5
 ERROR_REASON_PARTICIPANT_NOT_FOUND: ErrorReason.ValueType  # 6
 """NOT_FOUND: No participant has the name in `ResourceInfo`. Register it first."""
 ERROR_REASON_SAGA_ID_IN_USE: ErrorReason.ValueType  # 7
-"""ALREADY_EXISTS: The saga id was used with a different definition or input. Use a new id. Example: `order-1042` was
-started with amount 10 and is started again with amount 99.
+"""ALREADY_EXISTS: The saga id was used with a different definition or input. Inspect that saga, because another id
+would run the steps again. Example: `order-1042` was started with amount 10 and is started again with amount 99.
 """
 ERROR_REASON_DESCRIPTOR_CONFLICT: ErrorReason.ValueType  # 8
 """FAILED_PRECONDITION: A type or method is wire-incompatible with another live participant's version of it. Make them

@@ -66,6 +66,8 @@ class PayloadMarks(_message.Message):
     CHECKED_FIELDS_FIELD_NUMBER: _builtins.int
     CHANGED_FIELDS_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    VALIDATOR_VERSION_FIELD_NUMBER: _builtins.int
+    NON_DEFAULT_FIELD_NUMBER: _builtins.int
     validated: _builtins.bool
     """Python has run the validators of the sender's class on this value."""
     sets_attributes: _builtins.bool
@@ -76,6 +78,8 @@ class PayloadMarks(_message.Message):
     """A digest of those validators and of the class's constraints. A reader with others also runs its own."""
     attributes: _builtins.str
     """The other attributes that they set, as a JSON object. Each value is a pair of a type's name and a text. Optional."""
+    validator_version: _builtins.int
+    """The `__amends_version__` of the sender's class. 0: it declares none."""
     @_builtins.property
     def null_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The numbers of the fields that are `None`, unless they are set or listed in `empty_fields`."""
@@ -96,6 +100,10 @@ class PayloadMarks(_message.Message):
     def changed_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The numbers of the fields that those validators may have changed."""
 
+    @_builtins.property
+    def non_default(self) -> Global___FieldNumbers:
+        """The fields whose value is not the default of the sender's class. Unset: unknown."""
+
     def __init__(
         self,
         *,
@@ -109,14 +117,40 @@ class PayloadMarks(_message.Message):
         checked_fields: _abc.Iterable[_builtins.int] | None = ...,
         changed_fields: _abc.Iterable[_builtins.int] | None = ...,
         attributes: _builtins.str = ...,
+        validator_version: _builtins.int = ...,
+        non_default: Global___FieldNumbers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["non_default", b"non_default"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "null_fields", b"null_fields", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "non_default", b"non_default", "null_fields", b"null_fields", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PayloadMarks: _TypeAlias = PayloadMarks  # noqa: Y015
+
+@_typing.final
+class FieldNumbers(_message.Message):
+    """A set of fields. The wrapper distinguishes an empty set from an unset field."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The fields' numbers."""
+
+    def __init__(
+        self,
+        *,
+        numbers: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["numbers", b"numbers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FieldNumbers: _TypeAlias = FieldNumbers  # noqa: Y015
 
 @_typing.final
 class MarksTable(_message.Message):

@@ -779,6 +779,7 @@ class SignalSagaRequest(_message.Message):
     PAYLOAD_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    DECLARING_DEFINITIONS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     step: _builtins.str
@@ -791,6 +792,12 @@ class SignalSagaRequest(_message.Message):
     def payload(self) -> _any_pb2.Any:
         """The signal, of the step's `message_type`; at most 1 MiB. Required."""
 
+    @_builtins.property
+    def declaring_definitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the sender's definitions in which `step` takes the payload's Python class. If one is the saga's, the
+        class may have been renamed since the saga started. Optional.
+        """
+
     def __init__(
         self,
         *,
@@ -799,10 +806,11 @@ class SignalSagaRequest(_message.Message):
         payload: _any_pb2.Any | None = ...,
         reason: _builtins.str = ...,
         claimed_actor: _builtins.str = ...,
+        declaring_definitions: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "payload", b"payload", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "declaring_definitions", b"declaring_definitions", "payload", b"payload", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
