@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends._shared.inputs import clean
+from amends_coordinator.definitions.versions.code import code_digest
 from amends_coordinator.ledger.factory import MEMORY_URL, dialect_of
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.ports.ledger.cluster import Application
@@ -42,7 +43,10 @@ class Embedding:
 
     @property
     def application(self) -> Application:
-        return Application(name=self.participant.participant, services=frozenset(self.participant.services))
+        version = code_digest(self.participant.code())
+        return Application(
+            name=self.participant.participant, code_version=version, services=frozenset(self.participant.services)
+        )
 
 
 class EmbeddedSettings(Settings):

@@ -24,6 +24,7 @@ from amends_coordinator.engine.cluster.clock import LedgerClock
 from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.embedded_registry import EmbeddedRegistry
 from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.engine.registry.routing import VersionRouter
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
@@ -104,6 +105,7 @@ class Coordinator:
         statics = StaticParticipants(registry=self._registry, describing=reflection)
         declared = read_participants(settings.participants_file, payload_limit_bytes=settings.payload_limit_bytes)
         self._declared = DeclaredParticipants(declared, statics=statics, registry=self._registry)
+        has_embedded_peers = embedding is not None and ledger.shared
         self._engine = Engine(
             ledger=ledger,
             participants=self._participants,
@@ -114,6 +116,7 @@ class Coordinator:
             catalog=catalog,
             settings=_engine_settings(settings),
             node=self.node,
+            router=VersionRouter(self._registry, self._registry.history, has_embedded_peers=has_embedded_peers),
         )
         dependencies = ApiDependencies(
             settings=replace(api_settings(settings, security), development=on_event is not None),
@@ -145,7 +148,7 @@ class Coordinator:
             await liveness
         if self._settings.start_held:
             await self._engine.commands.hold_after_restore()
-        await self._registry.load()
+        await self._registry.open()
         await self._declared.add_known()
         await self._server.attach(self._api)
         where = {names.PORT: port} if self._embedding is None else {names.ADDRESS: self._embedding.api_address}

@@ -15,7 +15,7 @@ from amends_coordinator.core.model.answer import CHECKED_SUFFIX, AttemptResult
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.definitions.errors import listing
-from amends_coordinator.ports.participants import FULL
+from amends_coordinator.ports.participants import FULL, capable_instances
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -146,9 +146,10 @@ class GrpcParticipants:
         return _not_sent(f"no participant announces {service}; start one (see `amends participant list`)")
 
     def _instances(self, service: str, request: CallRequest) -> Sequence[InstanceRow]:
-        """Return the instances that serve the service, in round-robin order or with those of the action first."""
+        """Return the instances that can serve the call, in round-robin order or with those of the action first."""
         participant = request.participant
         found = self._directory.instances(service=service, participant=participant)
+        found = capable_instances(found, request.code_versions)
         if len(found) < 2:
             return found
         if request.attempt == 1 and (preferred := request.barrier.row_instances):

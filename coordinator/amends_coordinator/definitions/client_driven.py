@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.bindings.sizes import TemplateSize
+    from amends_coordinator.definitions.payloads.completion import Path
     from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes
     from amends_coordinator.definitions.protobuf.schema import Schema
 
@@ -230,6 +231,10 @@ class ClientDefinition(CompiledDefinition):
 
     def schema_of(self, step: str) -> Schema:
         return self._template(StepName(step))[0].schema
+
+    def response_reads(self, step: StepName) -> tuple[Path, ...]:
+        template, name = self._template(step)
+        return template.response_reads(name)
 
     def request_type(self, step: StepName, direction: Direction) -> str:
         template, name = self._template(step)

@@ -27,13 +27,14 @@ from amends_coordinator.definitions.bindings.entry import entry_checks
 from amends_coordinator.definitions.bindings.flow import FlowReaders, check_single_answer
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
-from amends_coordinator.definitions.payloads.completion import Sender, complete
+from amends_coordinator.definitions.payloads.completion import Path, Sender, complete
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES
 from amends_coordinator.definitions.payloads.wire import comparable, request_to_send
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import PathError
+from amends_coordinator.definitions.protobuf.fields import PathError, find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.versions.response_reads import response_reads
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -91,6 +92,10 @@ class CompiledDefinition:
         self._literal_bytes = sum(size.literal_bytes * count for size, count in uses)
         self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
+        self._response_reads = {
+            step: tuple(find_path(scope.steps[StepName(step)].response, path) for path in paths)
+            for step, paths in response_reads(definition).items()
+        }
 
     def for_saga(self, saga: Saga) -> CompiledDefinition:
         """Return the definition with the steps that were added to this version of a saga."""
@@ -99,6 +104,10 @@ class CompiledDefinition:
     def schema_of(self, step: str) -> Schema:
         """Return the schema that has a step's types."""
         return self.schema
+
+    def response_reads(self, step: StepName) -> tuple[Path, ...]:
+        """Return the fields of a step's response that bindings and conditions read."""
+        return self._response_reads.get(declared_name(step), ())
 
     def request_template(self, step: StepName, direction: Direction) -> pb.MessageTemplate:
         """Return how a call's request is built. The caller must not change it."""

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
     from amends_coordinator.definitions.catalog import Catalog
+    from amends_coordinator.engine.registry.routing import VersionRouter
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports import ledger as ledgers
     from amends_coordinator.ports.clock import Clock, Ids
@@ -52,6 +53,7 @@ class Engine:
         settings: EngineSettings,
         node: NodeId,
         detects_pauses: bool = True,
+        router: VersionRouter | None = None,
     ) -> None:
         self._context = DriverContext(
             ledger=ledger,
@@ -63,6 +65,7 @@ class Engine:
             node=node,
             lease=Lease(clock, ttl_s=settings.lease_ttl_s, shared=ledger.shared),
             detects_pauses=detects_pauses,
+            router=router,
         )
         self._catalog = catalog
         quota = max(1, int(settings.max_running_sagas * QUOTA_FRACTION))

@@ -31,6 +31,7 @@ class CallRequest(NamedTuple):
         action_participant: For a compensation, the participant that ran the action, or "" if unknown.
         max_queue_wait_us: Limits the wait for a slot, if other work goes on without the call after that time.
         parses: Checks that bytes parse as the method's response type.
+        code_versions: The versions of the participant's code that can serve the call. None means all.
     """
 
     saga_id: SagaId
@@ -55,6 +56,15 @@ class CallRequest(NamedTuple):
     baggage: str = ""
     metadata: Metadata = ()
     barrier: BarrierTerms = NO_TERMS
+    code_versions: frozenset[str] | None = None
+
+
+def capable_instances(instances: Sequence[InstanceRow], code_versions: frozenset[str] | None) -> Sequence[InstanceRow]:
+    """Keep the instances at whose address only these versions run. A load balancer may pick any instance there."""
+    if code_versions is None:
+        return instances
+    excluded = {each.address for each in instances if each.code_version not in code_versions}
+    return [each for each in instances if each.address not in excluded] if excluded else instances
 
 
 class Participants(Protocol):

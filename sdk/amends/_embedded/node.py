@@ -207,6 +207,7 @@ class Node:
             participant=self._name,
             services=tuple(self._server.request.services),
             descriptors=self._server.request.descriptors,
+            payload_classes=self._server.request.payload_classes,
             instance_id=self._server.instance_id if self._services else "none",
             address=self._server.socket_address,
             capacity=0,

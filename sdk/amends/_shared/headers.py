@@ -21,6 +21,7 @@ REJECTED_CODES = "amends-rejected-codes"
 POLL_UNTIL = "amends-poll-until"
 REPLAY = "amends-replay"
 MARKS = "amends-marks"
+CHECKED_FIELDS = "amends-checked-fields"
 CALL_STREAM = "amends-call-stream"
 
 CONDITIONAL = "conditional-compensation"

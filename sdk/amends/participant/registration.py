@@ -25,6 +25,7 @@ from amends._connection.channel import AnyCredentials, Backoff, is_local, open_c
 from amends._connection.failover import FailoverChannel
 from amends._connection.green_threads import refuse_green_threads
 from amends._connection.poller import hide_spurious_wakeups
+from amends._definition.payloads.declarations import payload_classes
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
 from amends.errors import CredentialsError
@@ -105,6 +106,8 @@ class Announcer:
             name=name,
             services=tuple(dict.fromkeys((*known, *named))),
             descriptors=files,
+            # Given descriptors may be older than the server that they describe.
+            payload_classes=payload_classes(files) if descriptors is None else None,
             instance=ParticipantInstance(address=address, capacity=capacity),
         )
         self._coordinator = coordinator

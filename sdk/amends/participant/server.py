@@ -17,6 +17,7 @@ from typing import Protocol, Self
 import grpc
 
 from amends._connection.channel import AnyCredentials
+from amends._definition.payloads.declarations import payload_classes
 from amends._shared.tls.files import METADATA_OPTIONS
 from amends._shared.tracing import outside_trace
 from amends.participant import _arguments as arguments
@@ -241,10 +242,12 @@ class ParticipantServer:
         port = self._listen(server)
         with outside_trace():  # every handler inherits this context
             await server.start()
+        files = descriptors_of(self._services.values())
         request = RegisterParticipantRequest(
             name=self._name,
             services=tuple(self._services),
-            descriptors=descriptors_of(self._services.values()),
+            descriptors=files,
+            payload_classes=payload_classes(files),
             instance=ParticipantInstance(address=arguments.with_port(self._advertise, port), capacity=self._capacity),
         )
         registration = self._register(request, port)

@@ -223,6 +223,7 @@ class RegisterParticipantRequest(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     DESCRIPTORS_FIELD_NUMBER: _builtins.int
     CONNECTION_FIELD_NUMBER: _builtins.int
+    PAYLOAD_CLASSES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the participant. Required."""
     @_builtins.property
@@ -245,6 +246,12 @@ class RegisterParticipantRequest(_message.Message):
     def connection(self) -> Global___StaticConnection:
         """Registers a static participant. Mutually exclusive with `instance`."""
 
+    @_builtins.property
+    def payload_classes(self) -> Global___PayloadClasses:
+        """If set, even to an empty message, the instance gets only the calls that its `descriptors` can serve. Unset: it gets
+        every call of its services. Ignored without `instance` and `descriptors`.
+        """
+
     def __init__(
         self,
         *,
@@ -253,14 +260,88 @@ class RegisterParticipantRequest(_message.Message):
         instance: Global___ParticipantInstance | None = ...,
         descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
         connection: Global___StaticConnection | None = ...,
+        payload_classes: Global___PayloadClasses | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "descriptors", b"descriptors", "instance", b"instance"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "descriptors", b"descriptors", "instance", b"instance", "payload_classes", b"payload_classes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "descriptors", b"descriptors", "instance", b"instance", "name", b"name", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "descriptors", b"descriptors", "instance", b"instance", "name", b"name", "payload_classes", b"payload_classes", "services", b"services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RegisterParticipantRequest: _TypeAlias = RegisterParticipantRequest  # noqa: Y015
+
+@_typing.final
+class PayloadClasses(_message.Message):
+    """What a participant's Python classes declare beyond their descriptors."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ClassesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___PayloadClass: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___PayloadClass | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CLASSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def classes(self) -> _containers.MessageMap[_builtins.str, Global___PayloadClass]:
+        """The classes, by the full name of their message."""
+
+    def __init__(
+        self,
+        *,
+        classes: _abc.Mapping[_builtins.str, Global___PayloadClass] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["classes", b"classes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PayloadClasses: _TypeAlias = PayloadClasses  # noqa: Y015
+
+@_typing.final
+class PayloadClass(_message.Message):
+    """What one Python class declares."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REMOVED_FIELDS_FIELD_NUMBER: _builtins.int
+    VALIDATOR_DIGEST_FIELD_NUMBER: _builtins.int
+    validator_digest: _builtins.int
+    """A digest of its validators and constraints. 0: it has none."""
+    @_builtins.property
+    def removed_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names in `__amends_removed__`: former fields whose values the class may drop."""
+
+    def __init__(
+        self,
+        *,
+        removed_fields: _abc.Iterable[_builtins.str] | None = ...,
+        validator_digest: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed_fields", b"removed_fields", "validator_digest", b"validator_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PayloadClass: _TypeAlias = PayloadClass  # noqa: Y015
 
 @_typing.final
 class RegisterParticipantResponse(_message.Message):

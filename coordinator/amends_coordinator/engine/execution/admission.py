@@ -10,7 +10,7 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import max_queue_wait_us
-from amends_coordinator.engine.execution.quotas import queued_us, quota_name
+from amends_coordinator.engine.execution.quotas import OTHER_CODE, queued_us, quota_name
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.engine.memory.responses import Route
 from amends_coordinator.ports.participants import FULL
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.core.model.states import Direction
+    from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.quotas import QuotaReservation
     from amends_coordinator.ports.ledger import StoredSaga
@@ -117,6 +118,17 @@ class Admission:
         if answer is None and self._context.memory.is_leaving(saga.id):
             return AttemptResult(outcome=Outcome.NOT_SENT, message=_MEMORY_FULL)
         return answer
+
+    def route(
+        self, request: CallRequest, intent: Intent, definition: CompiledDefinition, name: str
+    ) -> tuple[CallRequest, AttemptResult | None]:
+        """See `VersionRouter.route`. A call that waits throttles only the quota of such calls."""
+        if self._context.router is None:
+            return request, None
+        request, mismatch = self._context.router.route(request, intent.request, definition)
+        if mismatch is not None and name.endswith(OTHER_CODE):
+            self.reservation.record_answer(name, mismatch)
+        return request, mismatch
 
     def refusal(self, name: str) -> AttemptResult | None:
         """Return the result of an attempt that draining or a full quota keeps back, or None if it may be sent."""

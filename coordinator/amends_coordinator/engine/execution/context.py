@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import NodeId
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.engine.execution.lease import Lease
+    from amends_coordinator.engine.registry.routing import VersionRouter
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Ledger
@@ -41,6 +42,7 @@ class DriverContext:
     node: NodeId
     lease: Lease
     detects_pauses: bool = True
+    router: VersionRouter | None = None
 
     @cached_property
     def memory(self) -> MemoryBudget:

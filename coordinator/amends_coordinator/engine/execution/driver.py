@@ -7,6 +7,7 @@ saga again when it is due.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from typing import TYPE_CHECKING
 
@@ -119,6 +120,7 @@ class Driver:
         self._timer: asyncio.Handle | None = None
         self._timer_s = 0.0  # uvloop's handle for a time that has passed has no `when`
         self._exited = False
+        self._loaded_s = -math.inf  # when the saga was last read from the ledger
         self._submissions = Submissions(context, stored.saga.id)
 
     @property
@@ -146,6 +148,7 @@ class Driver:
             for effect in effects:
                 self._apply_effect(effect)
             if first is not None:
+                self._loaded_s = self._context.clock.elapsed_s()
                 self._events.appendleft(first)  # ahead of any reload request that arrived earlier
             await self._decide_all()
             await self._call_loop(self._take_call(running))
@@ -321,6 +324,7 @@ class Driver:
         if current.owner != self._context.node:
             raise SagaLostError(f"saga {current.saga.id} is driven by {current.owner or 'nobody'} now")
         self._saga, self._version = current.saga, current.version
+        self._loaded_s = self._context.clock.elapsed_s()
         self._on_write(current)
         self._reservation.move(pending_quota_names(self._saga, self._context.directory), state_bytes(self._saga))
         self._cancel_closed_calls()
@@ -417,7 +421,7 @@ class Driver:
         try:
             intent = self._saga.intent(*call.key)
             assert intent is not None
-            if self._cancelling or not context.lease.holds or context.responses.limits(intent.method, effect.step):
+            if self._must_wait(effect, intent):
                 denied = await self._wait_until_ready(effect, intent)
                 intent = self._saga.intent(*call.key) or intent
             now = context.clock.now()
@@ -427,7 +431,8 @@ class Driver:
                 self._saga, intent, effect, self._definition, context.settings, now, directory=context.directory
             )
             held, name = admission.held(self._saga, request), admission.quota_name(request)
-            answer = held or denied or admission.refusal(name)
+            request, mismatch = admission.route(request, intent, self._definition.for_saga(self._saga), name)
+            answer = held or denied or mismatch or admission.refusal(name)
             if answer is None:
                 answer = await context.participants.call(request)
                 self._reservation.record_answer(name, answer)
@@ -452,12 +457,20 @@ class Driver:
         at = admission.attempt_context(call.key, name, answer, interrupted=interrupted)
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
 
+    def _must_wait(self, effect: Call, intent: Intent) -> bool:
+        context = self._context
+        if self._cancelling or not context.lease.holds or context.responses.limits(intent.method, effect.step):
+            return True
+        return context.router is not None and context.router.is_behind(self._loaded_s)
+
     async def _wait_until_ready(self, effect: Call, intent: Intent) -> AttemptResult | None:
-        """Wait for memory, for cancelled calls and for the lease. Return the call's result if it gets no memory."""
+        """Wait for memory, code versions, cancelled calls and the lease. Return the result of a call without memory."""
         denied = None
         if self._context.responses.limits(intent.method, effect.step):
             timeout_us = effect.deadline_time - intent.attempt_start_time
             denied = await self._admission.reserve_memory(self._saga, intent, timeout_us)
+        if self._context.router is not None:
+            await self._context.router.catch_up(self._loaded_s)
         if self._cancelling:
             await asyncio.wait(self._cancelling.values())
         if not self._context.lease.holds:

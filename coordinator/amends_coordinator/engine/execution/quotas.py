@@ -33,6 +33,7 @@ from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.engine.memory.pools import GROWTH_BEFORE_LEAVING
 from amends_coordinator.ports.ledger import ClaimQuota
+from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason, quota_queue
 from amends_coordinator.ports.participants import FULL
 from amends_coordinator.sizes import LARGE_BYTES, state_bytes
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.uptime import UptimeTracker
@@ -68,6 +69,9 @@ LARGE_QUOTA = " (large)"
 
 NOT_SERVING = " (not serving)"
 """Ends the name of the quota for calls that name a participant without their service."""
+
+OTHER_CODE = " (other code)"
+"""Ends the name of the quota for sagas that wait for another version of a participant's code."""
 
 BYTES_PER_FREE_BYTE = 2
 
@@ -355,9 +359,17 @@ def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory
 
 def pending_quota_names(saga: Saga, directory: Directory | None = None) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls."""
-    routes = IndexedIntents.of(saga.intents).routes
+    intents = IndexedIntents.of(saga.intents)
+    routes = intents.routes
     names = [quota_name(participant, service, directory) for participant, service, _ in routes if service]
+    if len(names) == 1 and all(_waits_for_other_code(intents.by_key[key]) for key in intents.pending):
+        return (names[0] + OTHER_CODE,)
     return tuple(dict.fromkeys(names) if len(names) > 1 else names)
+
+
+def _waits_for_other_code(call: Intent) -> bool:
+    ended = call.attempts[-2:-1] if call.in_flight else call.attempts[-1:]
+    return bool(ended) and ended[0].reason.startswith(CODE_MISMATCH)
 
 
 def queued_us(stored: StoredSaga, now: Instant, uptime: UptimeTracker) -> dict[tuple[StepName, Direction], int]:

@@ -12,11 +12,13 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.protobuf.descriptors import is_infrastructure_service, services_of, set_digest
 from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.versions.code import describe_code, has_python_payloads
 from amends_coordinator.engine.registry.errors import UnclearServicesError, UndescribedServicesError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from amends.v1.registry_service_pb2 import PayloadClasses
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
 
@@ -36,6 +38,13 @@ class Announcement:
     address: str
     capacity: int
     granted: Callable[[str], bool] | None = None
+    payload_classes: PayloadClasses | None = None
+
+    def code(self) -> bytes:
+        """Return the result of `describe_code`, or nothing if no call will ever be compared with this code."""
+        if self.descriptors is None or (self.payload_classes is None and not has_python_payloads(self.descriptors)):
+            return b""
+        return describe_code(self.services, self.descriptors, self.payload_classes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

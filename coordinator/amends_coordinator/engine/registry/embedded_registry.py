@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.definitions.client_driven import EFFECT_METHOD
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
+from amends_coordinator.definitions.versions.code import code_digest
 from amends_coordinator.engine.registry.announcements import Announced, barrier_methods
 from amends_coordinator.engine.registry.known_participants import FOREVER
 from amends_coordinator.engine.registry.registry import Registry
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 class EmbeddedRegistry(Registry):
     """Adds the process's own participant, which hides any other of the same name or service.
 
-    That participant is never stored, because its address means nothing on another host.
+    Only the code of that participant is stored, because its address means nothing on another host.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class EmbeddedRegistry(Registry):
         assert own.descriptors is not None
         self._name, self._services, self._descriptors = own.participant, frozenset(own.services), own.descriptors
         services, now = tuple(sorted(own.services)), clock.now()
+        self._code = own.code()
         instance = InstanceRow(
             participant=own.participant,
             instance_id=own.instance_id,
@@ -52,10 +54,16 @@ class EmbeddedRegistry(Registry):
             lease_end_time=FOREVER,
             services=services,
             barrier_methods=barrier_methods(own.descriptors),
+            code_version=code_digest(self._code),
         )
         stored = own.descriptors.SerializeToString(deterministic=True)
         row = ParticipantRow(name=self._name, services=services, descriptors=stored, created_time=now, updated_time=now)
         self._own = Announced(participant=row, instances=(instance,))
+
+    async def open(self) -> None:
+        await super().open()
+        if self._services:
+            await self.history.record(self._name, self._code, is_start=True)
 
     def participants(self) -> Sequence[Announced]:
         others = (each for each in super().participants() if each.participant.name != self._name)

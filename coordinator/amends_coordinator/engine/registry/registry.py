@@ -23,7 +23,9 @@ from amends._shared.threads import to_thread
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.participant_types import TypeSource
+from amends_coordinator.definitions.versions.code import code_digest
 from amends_coordinator.engine.registry.announcements import barrier_methods, callable_services, load_services
+from amends_coordinator.engine.registry.code_history import CodeHistory
 from amends_coordinator.engine.registry.connections import connection_to_bytes
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
@@ -71,6 +73,7 @@ class Registry:
         grants: ParticipantGrants | None = None,
     ) -> None:
         self.lease_us = lease_us
+        self.history = CodeHistory(ledger, clock, telemetry)
         self._grants = grants
         self._digests: LRUCache[tuple[str, str], bytes] = LRUCache(10_000)  # of each instance's descriptors
         self._ledger = ledger
@@ -81,6 +84,11 @@ class Registry:
         self._stored_lease_ends: dict[tuple[str, str], Instant] = {}
         self._seen: dict[str, Instant] = {}
         self._corrected: dict[InstanceRow, InstanceRow] = {}
+
+    async def open(self) -> None:
+        """Read the ledger for the first time."""
+        await self.history.load()
+        await self.load()
 
     async def load(self) -> None:
         """Read the ledger. A corrupt row is reported and skipped until it is registered again."""
@@ -101,6 +109,8 @@ class Registry:
 
     async def _read_changes(self) -> None:
         names, changed, instances = await self._ledger.registry_changes(self._seen)
+        if changed:
+            await self.history.load()
         before = {(row.participant, row.instance_id) for row in self._known.all_instances()}
         now = self._clock.now()
         for name in self._known.schemas(now).keys() - names:
@@ -121,6 +131,9 @@ class Registry:
                 self._known.put_instance(row)
                 self._stored_lease_ends[row.participant, row.instance_id] = row.lease_end_time
         self._known.index()
+        self._emit_changes(before, now)
+
+    def _emit_changes(self, before: set[tuple[str, str]], now: Instant) -> None:
         after = {(row.participant, row.instance_id) for row in self._known.all_instances()}
         for key in sorted(before - after):
             self._telemetry.participant_left(*key)
@@ -152,6 +165,7 @@ class Registry:
                 lease_end_time=Instant(now + self.lease_us),
                 services=participant.services,
                 barrier_methods=self._own_barrier_methods(announcement),
+                code_version=await self._record_code(announcement),
             )
             await self._remove_expired(now)
             is_unchanged = self._has_participant(participant) and self._has_instance(instance)
@@ -274,6 +288,15 @@ class Registry:
         ):
             return self.instances(service=service, participant=heirs[0])
         return [row for row in rows if row.lease_end_time > now]
+
+    async def _record_code(self, announcement: Announcement) -> str:
+        """Add an instance's code to the history, and return its `code_version`."""
+        known = self._known.instance(announcement.participant, announcement.instance_id)
+        if announcement.descriptors is None:
+            return "" if known is None else known.code_version
+        if content := await to_thread(announcement.code):
+            await self.history.record(announcement.participant, content, is_start=known is None)
+        return "" if announcement.payload_classes is None else code_digest(content)
 
     def _own_barrier_methods(self, announcement: Announcement) -> frozenset[str] | None:
         """During a rolling deployment the participant's latest descriptors may be another instance's."""

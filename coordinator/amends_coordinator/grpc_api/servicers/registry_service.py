@@ -129,10 +129,12 @@ class RegistryService:
             address=checks.address("instance.address", request.instance.address),
             capacity=checks.capacity("instance.capacity", request.instance.capacity),
             descriptors=descriptors,
+            payload_classes=request.payload_classes if request.HasField("payload_classes") else None,
             granted=None if principal is None else partial(principal.is_granted, "serves"),
         )
         if descriptors is not None:
             checks.size("descriptors", descriptors.ByteSize(), limit_bytes=self._payload_limit_bytes)
+        checks.size("payload_classes", request.payload_classes.ByteSize(), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         return announcement
 

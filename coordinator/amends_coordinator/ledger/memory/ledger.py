@@ -35,11 +35,12 @@ from amends_coordinator.ports.ledger import (
     WriteRefusedError,
 )
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
+from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
 from amends_coordinator.sizes import saga_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
@@ -305,6 +306,19 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             self._remove_instances(participant.name)
         else:
             self.store.instances[instance.participant, instance.instance_id] = instance
+
+    async def put_deployment(self, deployment: Deployment) -> None:
+        await self._writing()
+        rows = self.store.deployments
+        rows[deployment.id] = deployment
+        for old in sorted(each for each in rows.values() if each.participant == deployment.participant)[
+            :-KEPT_DEPLOYMENTS
+        ]:
+            del rows[old.id]
+
+    async def deployments(self, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
+        await self._reading()
+        return {key: known.get(key, row) for key, row in self.store.deployments.items()}
 
     async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         await self._writing()

@@ -28,6 +28,7 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.cluster import SlotClaim
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
+from amends_coordinator.ports.ledger.deployments import Deployment
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 
@@ -97,6 +98,7 @@ class MemoryStore:
     never_default: set[tuple[str, DefinitionVersion]] = field(default_factory=set[tuple[str, DefinitionVersion]])
     participants: dict[str, ParticipantRow] = field(default_factory=dict[str, ParticipantRow])
     instances: dict[tuple[str, str], InstanceRow] = field(default_factory=dict[tuple[str, str], InstanceRow])
+    deployments: dict[str, Deployment] = field(default_factory=dict[str, Deployment])
     nodes: dict[NodeId, Node] = field(default_factory=dict[NodeId, Node])
     audit: dict[str, AuditEntry] = field(default_factory=dict[str, AuditEntry])
     holds: dict[HoldKey, Hold] = field(default_factory=dict[HoldKey, Hold])

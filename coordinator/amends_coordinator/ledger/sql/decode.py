@@ -48,6 +48,7 @@ from amends_coordinator.core.model.states import (
 from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
+from amends_coordinator.ports.ledger.deployments import Deployment
 from amends_coordinator.ports.ledger.waiting import from_column
 
 if TYPE_CHECKING:
@@ -254,7 +255,12 @@ def instance(row: RowMapping) -> InstanceRow:
         lease_end_time=row["lease_end_time"],
         services=tuple(json.loads(row["services"])),
         barrier_methods=None if methods is None else frozenset(methods),
+        code_version=row["code_version"],
     )
+
+
+def deployment(row: RowMapping) -> Deployment:
+    return Deployment(*(row[name] for name in Deployment._fields))
 
 
 def check_types(table: Table, rows: Iterable[RowMapping]) -> None:

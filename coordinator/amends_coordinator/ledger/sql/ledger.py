@@ -75,6 +75,7 @@ if TYPE_CHECKING:
         Write,
     )
     from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, RegistryChanges, SlotClaim
+    from amends_coordinator.ports.ledger.deployments import Deployment
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
     from amends_coordinator.ports.ledger.outcomes import Outcomes
@@ -430,6 +431,12 @@ class SqlLedger:
         await self._write_audited(
             lambda connection: tasks.put_participant(connection, self._dialect, participant, instance), audit
         )
+
+    async def put_deployment(self, deployment: Deployment) -> None:
+        await self._opened().writer.run(lambda connection: tasks.put_deployment(connection, self._dialect, deployment))
+
+    async def deployments(self, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
+        return await self._opened().pool.run(lambda connection: reads.deployments(connection, known))
 
     async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         await self._write_audited(lambda connection: tasks.remove_instance(connection, participant, instance_id), audit)

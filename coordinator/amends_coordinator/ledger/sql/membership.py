@@ -23,6 +23,7 @@ from amends_coordinator.ledger.sql.schema import (
 )
 from amends_coordinator.ports.ledger import ForeignNodeError, LedgerSchemaError, LedgerUnavailableError, NodeFencedError
 from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotClaim
+from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
@@ -71,7 +72,13 @@ def register(
     started_time = _DATABASE_TIME if dialect.shared else Instant(time.time_ns() // 1_000)
     row = {"node_id": node_id, "fenced": False, "format": FORMAT, "revision": REVISION}
     if application is not None:
-        row["application"] = json.dumps({"name": application.name, "services": sorted(application.services)})
+        row["application"] = json.dumps(
+            {
+                "name": application.name,
+                "services": sorted(application.services),
+                "code_version": application.code_version,
+            }
+        )
     connection.execute(dialect.insert_new(node).values(started_time=started_time, lease_us=round(lease_s * 1e6), **row))
     if not dialect.shared:
         connection.execute(update(node).where(node.c.node_id != node_id, ~node.c.fenced).values(fenced=True))
@@ -108,7 +115,10 @@ def foreign_node_error(row: Row[Any], application: Application | None, place: st
 
 def _application(row: Row[Any]) -> Application | None:
     stored = json.loads(row.application)
-    return None if stored is None else Application(name=stored["name"], services=frozenset(stored["services"]))
+    if stored is None:
+        return None
+    version = stored.get("code_version", "")
+    return Application(name=stored["name"], services=frozenset(stored["services"]), code_version=version)
 
 
 def _describe(application: Application) -> str:
@@ -185,16 +195,25 @@ def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
 
 
 def take_over_stranded(connection: Connection, node_id: NodeId, application: Application) -> None:
-    """Take sagas that wait for a service which this version of the application has and their owner's version lacks."""
+    """Take sagas with a call that their owner's version of the application cannot serve, and this version may."""
     for peer in connection.execute(select(node).where(~node.c.fenced)).all():
         other = _application(peer)
-        if other is None or not (lacking := application.services - other.services):
+        if other is None or not (causes := _reasons_to_take_over(application, other)):
             continue
-        needs_them = or_(*(intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(lacking)))
-        waits = exists().where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, needs_them)
+        waits = exists().where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, or_(*causes))
         stranded = select(saga.c.id).where(text(ACTIVE), saga.c.owner == peer.node_id, waits).limit(STRANDED_PER_CLAIM)
         for saga_id in connection.execute(stranded).scalars().all():
             take_over(connection, node_id, saga_id)
+
+
+def _reasons_to_take_over(own: Application, other: Application) -> list[ColumnElement[bool]]:
+    """A call that neither version can serve stays where it is, because its attempts name both."""
+    causes = [intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(own.services - other.services)]
+    if other.code_version not in ("", own.code_version):
+        ours, theirs = (intent.c.attempts.contains(CODE_MISMATCH + each.code_version) for each in (own, other))
+        services = (intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(own.services))
+        causes.append(and_(theirs, ~ours, or_(false(), *services)))
+    return causes
 
 
 def due_versions(connection: Connection, node_id: NodeId, now: Instant) -> dict[SagaId, int]:

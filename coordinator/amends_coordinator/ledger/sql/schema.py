@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0020"
+REVISION = "0021"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -408,7 +408,21 @@ participant_instance = Table(
     _instant("lease_end_time", "Until when it counts as there, unless it renews (UTC)."),
     _added("services", Text(), "[]", "Its gRPC services as JSON; empty: the participant's."),
     _added("barrier_methods", Text(), "null", "Its methods that declare a barrier, as JSON; null: the participant's."),
+    _added(
+        "code_version", Text(), "", "The code_version of its deployment; empty: it gets every call of its services."
+    ),
     comment="The processes of participants.",
+)
+
+deployment = Table(
+    "amends_deployment",
+    metadata,
+    Column("id", String(256), primary_key=True, comment="participant/created_time/code_version."),
+    _text("participant", "The participant or the embedded application."),
+    _instant("created_time", "When its first instance started (UTC)."),
+    _text("code_version", "Computed from the content: 16 hexadecimal digits."),
+    Column("content", LargeBinary(), nullable=False, comment="A serialised amends.v1.RegisterParticipantRequest."),
+    comment="The latest changes of each participant's methods and payload classes.",
 )
 
 encryption_key = Table(

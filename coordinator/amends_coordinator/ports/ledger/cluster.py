@@ -25,6 +25,7 @@ class Application:
 
     name: str
     services: frozenset[str]
+    code_version: str = ""
 
     def is_version_of(self, other: Application) -> bool:
         """Return whether the two differ at most by services that one deployment added or removed."""

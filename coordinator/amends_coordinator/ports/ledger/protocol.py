@@ -25,6 +25,7 @@ from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger.cluster import ClusterStore
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
+from amends_coordinator.ports.ledger.deployments import DeploymentStore
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import HoldStore
 from amends_coordinator.ports.ledger.records import (
@@ -128,7 +129,7 @@ class OperatorStore(Protocol):
         ...
 
 
-class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
+class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
     """Durable storage of sagas, definitions, participants and nodes."""
 
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:

@@ -219,6 +219,7 @@ class InstanceRow:
     Only the single instance of a static participant has a `connection`. That instance is derived, not stored.
     During a deploy its `services` may differ from the participant's latest list, which applies if they are empty.
     `barrier_methods` are the methods that its own descriptors annotate with a barrier. If None, the latest ones apply.
+    An instance without a `code_version` gets every call of its services.
     """
 
     participant: str
@@ -229,6 +230,7 @@ class InstanceRow:
     connection: StaticConnection | None = None
     services: tuple[str, ...] = ()
     barrier_methods: frozenset[str] | None = None
+    code_version: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

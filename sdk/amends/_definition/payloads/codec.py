@@ -36,6 +36,9 @@ SETS = (set, frozenset)
 _in_sensitive_field = ContextVar("amends_in_sensitive_field", default=False)
 """Set while a sensitive field is converted. Every field of a class inside it is then sensitive too."""
 
+checked_fields = ContextVar[tuple[int, ...]]("amends_checked_fields", default=())
+"""The numbers of the fields that a class may drop: the coordinator found them at their default, or declared removed."""
+
 
 class Reading(Enum):
     """Who reads a payload."""
@@ -148,6 +151,7 @@ class Codec:
     rule = PayloadValue()
     secret = False
     message: type[Message]
+    removed_fields: tuple[str, ...] = ()
 
     def __init__(self, kind: PayloadClass, fields: Mapping[str, FieldCodec], tag: str) -> None:
         self.kind, self.fields, self.tag, self.accepted = kind, fields, tag, (kind.cls,)
@@ -190,6 +194,10 @@ class Codec:
                 (marks.changed_fields if rule.validator == CHANGES else marks.checked_fields).append(each.number)
         marks.validator_digest = int.from_bytes(digest.digest()[:4])
         return marks
+
+    @property
+    def validator_digest(self) -> int:
+        return self._validated_marks.validator_digest
 
     @cached_property
     def holds_secrets(self) -> bool:
@@ -374,7 +382,7 @@ class Codec:
         self, message: Message, marks: PayloadMarks | None, lacking: list[str], values: Values, *, needs_stable: bool
     ) -> None:
         owner = self.kind.cls.__name__
-        if lacking and has_undeclared_field(message, marks):
+        if lacking and has_undeclared_field(message, marks, checked_fields.get()):
             raise UnreadablePayloadError(
                 f"the payload lacks {', '.join(f'{owner}.{name}' for name in lacking)} and has a field that {owner} "
                 "does not declare. If a field was renamed, retyped or removed, restore it until older sagas have "

@@ -57,6 +57,11 @@ def codec_of(cls: object, parents: tuple[type, ...] = ()) -> Codec | None:
     return _codecs.get(kind) or _codecs.setdefault(kind, _class_codec(kind, (*parents, kind)))
 
 
+def known_codecs() -> list[Codec]:
+    """Return the codecs of all classes that this process has used, oldest first."""
+    return list(_codecs.values())
+
+
 def _has_fields(cls: object) -> bool:
     return dataclasses.is_dataclass(cls) or hasattr(cls, "__pydantic_fields__")
 
@@ -74,6 +79,7 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
         raise DefinitionError(f"{cls.__name__}.{name} has the name of a protobuf message's own attribute: rename it")
     codec = Codec(kind, {each.name: _Resolver(kind, each, parents).resolve() for each in declared}, "dataclass")
     what = f"{'dataclass' if kind.form == DATACLASS else 'model'} {cls.__name__}"
+    codec.removed_fields = _removed_fields(cls, codec)
     if defaulted := [each for each in codec.fields.values() if each.declared.has_default]:
         # The descriptor holds the encoded defaults, so a copy without them must come first.
         codec.message = _wrapper_class(codec, "Defaults", what)
@@ -81,6 +87,28 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
             _describe_default(codec, each, parents)
     codec.message = _message_class(codec, _full_name(cls), what)
     return codec
+
+
+def _removed_fields(cls: type, codec: Codec) -> tuple[str, ...]:
+    """Read `__amends_removed__` of a class and its bases."""
+    removed: set[str] = set()
+    for base in cls.__mro__:
+        names: Any = vars(base).get("__amends_removed__", ())
+        is_valid = type(names) in (tuple, list, *SETS) and all(
+            type(each) is str and each.isidentifier() for each in names
+        )
+        if not is_valid or "__amends_removed__" in codec.fields:
+            raise DefinitionError(
+                f'{base.__name__}.__amends_removed__ must be a tuple of field names, such as ("currency",), without '
+                "an annotation"
+            )
+        if base is cls and (present := sorted(codec.fields.keys() & names)):
+            raise DefinitionError(
+                f"{cls.__name__}.{present[0]} is both a field and in __amends_removed__: to change a field's type, "
+                "give it a new name"
+            )
+        removed.update(names)
+    return tuple(sorted(removed))
 
 
 class _Resolver:

@@ -24,7 +24,7 @@ from amends._shared.payloads.rules import class_rules, field_rule, is_ambiguous,
 from amends.v1.payload_marks_pb2 import MarkedPayload, MarksTable, PayloadMarks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -71,12 +71,13 @@ def set_marks(message: Message, marks: PayloadMarks | None) -> None:
     message.ParseFromString(carrier.SerializeToString())
 
 
-def has_undeclared_field(message: Message, marks: PayloadMarks | None) -> bool:
-    """Return whether the sender's class has a field that the reader's lacks."""
-    if any(each.field_number not in (_MARKS, _ACCEPTED) for each in _unknown_fields(message)):
+def has_undeclared_field(message: Message, marks: PayloadMarks | None, ignored: Collection[int] = ()) -> bool:
+    """Return whether the sender's class has a field that the reader's lacks, other than the `ignored` numbers."""
+    if any(each.field_number not in (_MARKS, _ACCEPTED, *ignored) for each in _unknown_fields(message)):
         return True
     declared = message.DESCRIPTOR.fields_by_number
-    return marks is not None and any(each not in declared for each in chain(marks.null_fields, marks.empty_fields))
+    listed = () if marks is None else chain(marks.null_fields, marks.empty_fields)
+    return any(each not in declared and each not in ignored for each in listed)
 
 
 def may_have_marks(data: bytes) -> bool:

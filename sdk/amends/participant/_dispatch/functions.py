@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 from amends._definition.functions import FunctionStep
 from amends._definition.methods import Call
 from amends._definition.payloads import Reading, codec_of, from_message, to_message
+from amends._definition.payloads.codec import checked_fields
 from amends._definition.unused_calls import unused_calls
 from amends._shared import headers
 from amends._shared.payloads.marks import (
@@ -251,7 +252,12 @@ def _with_marks(message: Message) -> Message:
 
 
 def _decode(payload_type: type[object], message: Message, reading: Reading) -> object:
+    step = _current_step()
+    header = None if step is None else step.header(headers.CHECKED_FIELDS)
+    token = checked_fields.set(tuple(map(int, header.split(","))) if header else ())
     try:
         return from_message(payload_type, message, reading)
     except UnreadablePayloadError as error:
         raise Rejected(str(error), reason="UNREADABLE_PAYLOAD", code=grpc.StatusCode.INVALID_ARGUMENT) from error
+    finally:
+        checked_fields.reset(token)

@@ -10,6 +10,7 @@ from amends_coordinator.core.model.ids import DefinitionVersion, Instant
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.ports.ledger import InstanceRow, Ledger, ParticipantRow
 from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
+from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from tests.support.ledger.commands import entry
 from tests.support.ledger.sagas import DEFINITION, after, new, saga
 
@@ -170,3 +171,13 @@ async def test_registrations_and_disclosures_are_audited_once(ledger: Ledger) ->
         for audit in (general[3], entry("s1", 5), entry("missing", 6)):
             await ledger.put_audit(audit)
     assert list(await audit_log(ledger)) == [*general, entry("s1", 5), replace(entry("missing", 6), saga_id=None)]
+
+
+async def test_each_participant_keeps_its_last_deployments(ledger):
+    rows = [Deployment("shop", Instant(time), f"v{time}", b"\0code") for time in range(KEPT_DEPLOYMENTS + 1)]
+    other = rows[0]._replace(participant="bank")
+    for row in (other, *rows, rows[-1]):
+        await ledger.put_deployment(row)
+    assert await ledger.deployments({each.id: each for each in rows[:2]}) == {
+        each.id: each for each in (other, *rows[1:])
+    }

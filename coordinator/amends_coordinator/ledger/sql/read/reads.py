@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
+    from amends_coordinator.ports.ledger.deployments import Deployment
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
     LoadResults: TypeAlias = dict[SagaId, StoredSaga | UnreadableSagaError]
@@ -418,6 +419,16 @@ def registry_changes(connection: Connection, seen: Mapping[str, Instant]) -> Reg
         _readable(connection, table, decode.participant, table.c.name.in_(changed)) if changed else (),
         _readable(connection, schema.participant_instance, decode.instance),
     )
+
+
+def deployments(connection: Connection, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
+    table = schema.deployment
+    ids = set(connection.execute(select(table.c.id)).scalars())
+    found, new = {each: known[each] for each in ids & known.keys()}, sorted(ids - known.keys())
+    for start in range(0, len(new), CHUNK):
+        rows = _readable(connection, table, decode.deployment, table.c.id.in_(new[start : start + CHUNK]))
+        found |= {each.id: each for each in rows}
+    return found
 
 
 def _readable(

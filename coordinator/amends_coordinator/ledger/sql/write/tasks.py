@@ -37,6 +37,7 @@ from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.write.commands import put_dead_letter, record_audit
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, OPERATOR, Registrant
+from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, from_column
 
 if TYPE_CHECKING:
@@ -229,10 +230,18 @@ def put_participant(
         "lease_end_time": instance.lease_end_time,
         "services": json.dumps(instance.services),
         "barrier_methods": json.dumps(None if instance.barrier_methods is None else sorted(instance.barrier_methods)),
+        "code_version": instance.code_version,
     }
     key = ("participant", "instance_id")
-    moved = ("address", "capacity", "lease_end_time", "services", "barrier_methods")
+    moved = ("address", "capacity", "lease_end_time", "services", "barrier_methods", "code_version")
     connection.execute(dialect.insert_or_update(schema.participant_instance, key=key, changed=moved), process)
+
+
+def put_deployment(connection: Connection, dialect: SqlDialect, deployment: Deployment) -> None:
+    table = schema.deployment
+    connection.execute(dialect.insert_new(table), {"id": deployment.id, **deployment._asdict()})
+    own = select(table.c.id).where(table.c.participant == deployment.participant).order_by(table.c.created_time.desc())
+    connection.execute(delete(table).where(table.c.id.in_(own.offset(KEPT_DEPLOYMENTS))))
 
 
 def remove_instance(connection: Connection, participant: str, instance_id: str) -> None:

@@ -363,9 +363,12 @@ type RegisterParticipantRequest struct {
 	// coordinator fetches them during this call by server reflection (v1, then v1alpha).
 	Descriptors *descriptorpb.FileDescriptorSet `protobuf:"bytes,4,opt,name=descriptors,proto3" json:"descriptors,omitempty"`
 	// Registers a static participant. Mutually exclusive with `instance`.
-	Connection    *StaticConnection `protobuf:"bytes,5,opt,name=connection,proto3" json:"connection,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Connection *StaticConnection `protobuf:"bytes,5,opt,name=connection,proto3" json:"connection,omitempty"`
+	// If set, even to an empty message, the instance gets only the calls that its `descriptors` can serve. Unset: it gets
+	// every call of its services. Ignored without `instance` and `descriptors`.
+	PayloadClasses *PayloadClasses `protobuf:"bytes,6,opt,name=payload_classes,json=payloadClasses,proto3" json:"payload_classes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RegisterParticipantRequest) Reset() {
@@ -433,6 +436,114 @@ func (x *RegisterParticipantRequest) GetConnection() *StaticConnection {
 	return nil
 }
 
+func (x *RegisterParticipantRequest) GetPayloadClasses() *PayloadClasses {
+	if x != nil {
+		return x.PayloadClasses
+	}
+	return nil
+}
+
+// What a participant's Python classes declare beyond their descriptors.
+type PayloadClasses struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The classes, by the full name of their message.
+	Classes       map[string]*PayloadClass `protobuf:"bytes,1,rep,name=classes,proto3" json:"classes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PayloadClasses) Reset() {
+	*x = PayloadClasses{}
+	mi := &file_amends_v1_registry_service_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PayloadClasses) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PayloadClasses) ProtoMessage() {}
+
+func (x *PayloadClasses) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_registry_service_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PayloadClasses.ProtoReflect.Descriptor instead.
+func (*PayloadClasses) Descriptor() ([]byte, []int) {
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PayloadClasses) GetClasses() map[string]*PayloadClass {
+	if x != nil {
+		return x.Classes
+	}
+	return nil
+}
+
+// What one Python class declares.
+type PayloadClass struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The names in `__amends_removed__`: former fields whose values the class may drop.
+	RemovedFields []string `protobuf:"bytes,1,rep,name=removed_fields,json=removedFields,proto3" json:"removed_fields,omitempty"`
+	// A digest of its validators and constraints. 0: it has none.
+	ValidatorDigest uint32 `protobuf:"fixed32,2,opt,name=validator_digest,json=validatorDigest,proto3" json:"validator_digest,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *PayloadClass) Reset() {
+	*x = PayloadClass{}
+	mi := &file_amends_v1_registry_service_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PayloadClass) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PayloadClass) ProtoMessage() {}
+
+func (x *PayloadClass) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_registry_service_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PayloadClass.ProtoReflect.Descriptor instead.
+func (*PayloadClass) Descriptor() ([]byte, []int) {
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *PayloadClass) GetRemovedFields() []string {
+	if x != nil {
+		return x.RemovedFields
+	}
+	return nil
+}
+
+func (x *PayloadClass) GetValidatorDigest() uint32 {
+	if x != nil {
+		return x.ValidatorDigest
+	}
+	return 0
+}
+
 // Response of `RegisterParticipant`.
 type RegisterParticipantResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -449,7 +560,7 @@ type RegisterParticipantResponse struct {
 
 func (x *RegisterParticipantResponse) Reset() {
 	*x = RegisterParticipantResponse{}
-	mi := &file_amends_v1_registry_service_proto_msgTypes[5]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -461,7 +572,7 @@ func (x *RegisterParticipantResponse) String() string {
 func (*RegisterParticipantResponse) ProtoMessage() {}
 
 func (x *RegisterParticipantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_amends_v1_registry_service_proto_msgTypes[5]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -474,7 +585,7 @@ func (x *RegisterParticipantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterParticipantResponse.ProtoReflect.Descriptor instead.
 func (*RegisterParticipantResponse) Descriptor() ([]byte, []int) {
-	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{5}
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RegisterParticipantResponse) GetParticipant() *Participant {
@@ -511,7 +622,7 @@ type DeregisterParticipantRequest struct {
 
 func (x *DeregisterParticipantRequest) Reset() {
 	*x = DeregisterParticipantRequest{}
-	mi := &file_amends_v1_registry_service_proto_msgTypes[6]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -523,7 +634,7 @@ func (x *DeregisterParticipantRequest) String() string {
 func (*DeregisterParticipantRequest) ProtoMessage() {}
 
 func (x *DeregisterParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_amends_v1_registry_service_proto_msgTypes[6]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -536,7 +647,7 @@ func (x *DeregisterParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeregisterParticipantRequest.ProtoReflect.Descriptor instead.
 func (*DeregisterParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{6}
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeregisterParticipantRequest) GetName() string {
@@ -562,7 +673,7 @@ type DeregisterParticipantResponse struct {
 
 func (x *DeregisterParticipantResponse) Reset() {
 	*x = DeregisterParticipantResponse{}
-	mi := &file_amends_v1_registry_service_proto_msgTypes[7]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -574,7 +685,7 @@ func (x *DeregisterParticipantResponse) String() string {
 func (*DeregisterParticipantResponse) ProtoMessage() {}
 
 func (x *DeregisterParticipantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_amends_v1_registry_service_proto_msgTypes[7]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -587,7 +698,7 @@ func (x *DeregisterParticipantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeregisterParticipantResponse.ProtoReflect.Descriptor instead.
 func (*DeregisterParticipantResponse) Descriptor() ([]byte, []int) {
-	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{7}
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{9}
 }
 
 // Request of `ListParticipants`.
@@ -603,7 +714,7 @@ type ListParticipantsRequest struct {
 
 func (x *ListParticipantsRequest) Reset() {
 	*x = ListParticipantsRequest{}
-	mi := &file_amends_v1_registry_service_proto_msgTypes[8]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -615,7 +726,7 @@ func (x *ListParticipantsRequest) String() string {
 func (*ListParticipantsRequest) ProtoMessage() {}
 
 func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_amends_v1_registry_service_proto_msgTypes[8]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -628,7 +739,7 @@ func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsRequest.ProtoReflect.Descriptor instead.
 func (*ListParticipantsRequest) Descriptor() ([]byte, []int) {
-	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{8}
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListParticipantsRequest) GetPageSize() int32 {
@@ -658,7 +769,7 @@ type ListParticipantsResponse struct {
 
 func (x *ListParticipantsResponse) Reset() {
 	*x = ListParticipantsResponse{}
-	mi := &file_amends_v1_registry_service_proto_msgTypes[9]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -670,7 +781,7 @@ func (x *ListParticipantsResponse) String() string {
 func (*ListParticipantsResponse) ProtoMessage() {}
 
 func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_amends_v1_registry_service_proto_msgTypes[9]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -683,7 +794,7 @@ func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsResponse.ProtoReflect.Descriptor instead.
 func (*ListParticipantsResponse) Descriptor() ([]byte, []int) {
-	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{9}
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListParticipantsResponse) GetParticipants() []*Participant {
@@ -738,7 +849,7 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"instanceId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bcapacity\x18\x03 \x01(\x05R\bcapacity\x12@\n" +
-	"\x0elease_end_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\fleaseEndTime\"\x8b\x02\n" +
+	"\x0elease_end_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\fleaseEndTime\"\xcf\x02\n" +
 	"\x1aRegisterParticipantRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bservices\x18\x02 \x03(\tR\bservices\x12:\n" +
@@ -746,7 +857,16 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"\vdescriptors\x18\x04 \x01(\v2\".google.protobuf.FileDescriptorSetR\vdescriptors\x12;\n" +
 	"\n" +
 	"connection\x18\x05 \x01(\v2\x1b.amends.v1.StaticConnectionR\n" +
-	"connection\"\xb9\x01\n" +
+	"connection\x12B\n" +
+	"\x0fpayload_classes\x18\x06 \x01(\v2\x19.amends.v1.PayloadClassesR\x0epayloadClasses\"\xa7\x01\n" +
+	"\x0ePayloadClasses\x12@\n" +
+	"\aclasses\x18\x01 \x03(\v2&.amends.v1.PayloadClasses.ClassesEntryR\aclasses\x1aS\n" +
+	"\fClassesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
+	"\x05value\x18\x02 \x01(\v2\x17.amends.v1.PayloadClassR\x05value:\x028\x01\"`\n" +
+	"\fPayloadClass\x12%\n" +
+	"\x0eremoved_fields\x18\x01 \x03(\tR\rremovedFields\x12)\n" +
+	"\x10validator_digest\x18\x02 \x01(\aR\x0fvalidatorDigest\"\xb9\x01\n" +
 	"\x1bRegisterParticipantResponse\x128\n" +
 	"\vparticipant\x18\x01 \x01(\v2\x16.amends.v1.ParticipantR\vparticipant\x12>\n" +
 	"\rlease_timeout\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\fleaseTimeout\x12 \n" +
@@ -780,48 +900,54 @@ func file_amends_v1_registry_service_proto_rawDescGZIP() []byte {
 	return file_amends_v1_registry_service_proto_rawDescData
 }
 
-var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_amends_v1_registry_service_proto_goTypes = []any{
 	(*Participant)(nil),                    // 0: amends.v1.Participant
 	(*StaticConnection)(nil),               // 1: amends.v1.StaticConnection
 	(*TlsOptions)(nil),                     // 2: amends.v1.TlsOptions
 	(*ParticipantInstance)(nil),            // 3: amends.v1.ParticipantInstance
 	(*RegisterParticipantRequest)(nil),     // 4: amends.v1.RegisterParticipantRequest
-	(*RegisterParticipantResponse)(nil),    // 5: amends.v1.RegisterParticipantResponse
-	(*DeregisterParticipantRequest)(nil),   // 6: amends.v1.DeregisterParticipantRequest
-	(*DeregisterParticipantResponse)(nil),  // 7: amends.v1.DeregisterParticipantResponse
-	(*ListParticipantsRequest)(nil),        // 8: amends.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),       // 9: amends.v1.ListParticipantsResponse
-	nil,                                    // 10: amends.v1.StaticConnection.HeadersEntry
-	(*timestamppb.Timestamp)(nil),          // 11: google.protobuf.Timestamp
-	(*descriptorpb.FileDescriptorSet)(nil), // 12: google.protobuf.FileDescriptorSet
-	(*durationpb.Duration)(nil),            // 13: google.protobuf.Duration
+	(*PayloadClasses)(nil),                 // 5: amends.v1.PayloadClasses
+	(*PayloadClass)(nil),                   // 6: amends.v1.PayloadClass
+	(*RegisterParticipantResponse)(nil),    // 7: amends.v1.RegisterParticipantResponse
+	(*DeregisterParticipantRequest)(nil),   // 8: amends.v1.DeregisterParticipantRequest
+	(*DeregisterParticipantResponse)(nil),  // 9: amends.v1.DeregisterParticipantResponse
+	(*ListParticipantsRequest)(nil),        // 10: amends.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),       // 11: amends.v1.ListParticipantsResponse
+	nil,                                    // 12: amends.v1.StaticConnection.HeadersEntry
+	nil,                                    // 13: amends.v1.PayloadClasses.ClassesEntry
+	(*timestamppb.Timestamp)(nil),          // 14: google.protobuf.Timestamp
+	(*descriptorpb.FileDescriptorSet)(nil), // 15: google.protobuf.FileDescriptorSet
+	(*durationpb.Duration)(nil),            // 16: google.protobuf.Duration
 }
 var file_amends_v1_registry_service_proto_depIdxs = []int32{
 	3,  // 0: amends.v1.Participant.instances:type_name -> amends.v1.ParticipantInstance
-	11, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
-	11, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
+	14, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
+	14, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
 	1,  // 3: amends.v1.Participant.connection:type_name -> amends.v1.StaticConnection
 	2,  // 4: amends.v1.StaticConnection.tls:type_name -> amends.v1.TlsOptions
-	10, // 5: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
-	11, // 6: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
+	12, // 5: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
+	14, // 6: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
 	3,  // 7: amends.v1.RegisterParticipantRequest.instance:type_name -> amends.v1.ParticipantInstance
-	12, // 8: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
+	15, // 8: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
 	1,  // 9: amends.v1.RegisterParticipantRequest.connection:type_name -> amends.v1.StaticConnection
-	0,  // 10: amends.v1.RegisterParticipantResponse.participant:type_name -> amends.v1.Participant
-	13, // 11: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
-	0,  // 12: amends.v1.ListParticipantsResponse.participants:type_name -> amends.v1.Participant
-	4,  // 13: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
-	6,  // 14: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
-	8,  // 15: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
-	5,  // 16: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
-	7,  // 17: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
-	9,  // 18: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
-	16, // [16:19] is the sub-list for method output_type
-	13, // [13:16] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	5,  // 10: amends.v1.RegisterParticipantRequest.payload_classes:type_name -> amends.v1.PayloadClasses
+	13, // 11: amends.v1.PayloadClasses.classes:type_name -> amends.v1.PayloadClasses.ClassesEntry
+	0,  // 12: amends.v1.RegisterParticipantResponse.participant:type_name -> amends.v1.Participant
+	16, // 13: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
+	0,  // 14: amends.v1.ListParticipantsResponse.participants:type_name -> amends.v1.Participant
+	6,  // 15: amends.v1.PayloadClasses.ClassesEntry.value:type_name -> amends.v1.PayloadClass
+	4,  // 16: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
+	8,  // 17: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
+	10, // 18: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
+	7,  // 19: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
+	9,  // 20: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
+	11, // 21: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
+	19, // [19:22] is the sub-list for method output_type
+	16, // [16:19] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_amends_v1_registry_service_proto_init() }
@@ -835,7 +961,7 @@ func file_amends_v1_registry_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_amends_v1_registry_service_proto_rawDesc), len(file_amends_v1_registry_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,0 +1,70 @@
+"""One version of a participant's code, as far as its registration describes it."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from amends._shared.payloads.rules import is_derived
+from amends.v1.registry_service_pb2 import PayloadClass, PayloadClasses, RegisterParticipantRequest
+from amends_coordinator.definitions.protobuf.descriptors import qualified_name
+from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES, Schema
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from google.protobuf.descriptor import Descriptor
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
+
+class Code:
+    """A parsed result of `describe_code`. The constructor raises `DecodeError` or `DescriptorError`.
+
+    Attributes:
+        methods: Every method, as "package.Service/Method".
+        signatures: The descriptor of each method. Empty if the code has no Python payloads.
+    """
+
+    def __init__(self, content: bytes) -> None:
+        stored = RegisterParticipantRequest.FromString(content)
+        self.services = frozenset(stored.services)
+        self.methods = frozenset(
+            f"{name}/{method.name}"
+            for file in stored.descriptors.file
+            for service in file.service
+            if (name := qualified_name(file, service.name)) in self.services
+            for method in service.method
+        )
+        schema = Schema(stored.descriptors) if has_python_payloads(stored.descriptors) else None
+        self.signatures = {name: schema.method(name) for name in self.methods} if schema else {}
+        self._classes = dict(stored.payload_classes.classes)
+
+    def declared(self, message: Descriptor) -> PayloadClass:
+        """Return what the class of one of this code's messages declares."""
+        return self._classes.get(message.full_name) or PayloadClass()
+
+
+def describe_code(services: Iterable[str], files: FileDescriptorSet, classes: PayloadClasses | None) -> bytes:
+    """Serialize the part of a registration that `Code` needs. Without Python payloads, that is only the methods."""
+    stored = RegisterParticipantRequest(services=sorted(set(services)), payload_classes=classes)
+    keeps_types = has_python_payloads(files)
+    for file in sorted(files.file, key=lambda each: each.name):
+        if keeps_types and file.name not in BUILTIN_FILES:
+            stored.descriptors.file.append(file)
+        elif file.service:
+            stored.descriptors.file.add(package=file.package, service=file.service)
+    return stored.SerializeToString(deterministic=True)
+
+
+def code_digest(content: bytes) -> str:
+    """Return the name of a version: 16 hexadecimal digits."""
+    return sha256(content).hexdigest()[:16]
+
+
+def has_python_payloads(files: FileDescriptorSet) -> bool:
+    """Return whether any message was derived from a Python class."""
+    return any(
+        is_derived(qualified_name(file, message.name), file.name, [each.number for each in message.field])
+        for file in files.file
+        for message in file.message_type
+    )

@@ -1,0 +1,206 @@
+"""Finds the values of one version of a Python class that another version would drop or refuse.
+
+Classes are matched by their place in a method's request or response, so a class may be moved or renamed. Fields are
+matched by number, which is a hash of the name and the type. A protobuf message has no differences.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+
+from amends._shared.payloads.marks import marks_of, values_of
+from amends._shared.payloads.reading import has_value
+from amends._shared.payloads.rules import (
+    DATACLASS,
+    MODEL,
+    UNION,
+    Absence,
+    absence,
+    class_rules,
+    field_name,
+    field_rule,
+    payload_form,
+    value_field,
+)
+from amends.v1.annotations_pb2 import PayloadField
+from amends_coordinator.definitions.errors import listing
+from amends_coordinator.definitions.payloads.wire import comparable
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+    from amends_coordinator.definitions.versions.code import Code
+
+Path: TypeAlias = "tuple[FieldDescriptor, ...]"
+
+MAX_CLASSES = 2_000
+"""A comparison visits at most this many nested classes, because a hand-written descriptor may be recursive."""
+
+_CONSTANT_DEFAULTS = (PayloadField.DEFAULT_NULL, PayloadField.DEFAULT_EMPTY, PayloadField.DEFAULT_VALUE)
+
+
+class Kind(Enum):
+    """How the reader's class differs. Each value completes a sentence whose subject is the reader's code."""
+
+    UNKNOWN = 'lacks the field {field} (to drop its values, declare __amends_removed__ = ("{name}",) in {owner})'
+    REMOVED = "declares the field {field} as removed"
+    RETYPED = "has another type for the field {field}"
+    REQUIRED = "requires the field {field}, which the payload lacks (give it a constant default)"
+    NOT_NULLABLE = "does not accept None in the field {field}"
+    MEMBER = "lacks the union member {name} of the field {field}"
+    VALUES = "lacks the values {choices} of the field {field}"
+    KEYS = "lacks the keys {choices} of the field {field}"
+    NOT_RETURNED = "does not return the field {field}, which the saga reads"
+
+
+class Difference(NamedTuple):
+    """A field that differs. `path` leads to it from the request or response, in the version that has the field."""
+
+    kind: Kind
+    path: Path
+    choices: frozenset[str] = frozenset()
+
+    @property
+    def key(self) -> tuple[object, ...]:
+        """Is equal for the same difference between other versions."""
+        return self.kind, self.choices, *(each.number for each in self.path)
+
+    @property
+    def field(self) -> str:
+        """The field as "Class.field". A message that only holds a union, tuple or collection is passed over."""
+        declared = [each for each in self.path if payload_form(each.containing_type) in (DATACLASS, MODEL)]
+        return field_name((declared or self.path)[-1])
+
+    def __str__(self) -> str:
+        owner, choices = self.field.partition(".")[0], listing(sorted(self.choices))
+        return self.kind.value.format(field=self.field, owner=owner, name=self.path[-1].name, choices=choices)
+
+    def holders(self, payload: bytes) -> list[Any]:
+        """Return the messages in a payload that the field belongs to. Raises `DecodeError`."""
+        root = self.path[0].containing_type
+        assert root is not None
+        found = [message_class(root).FromString(payload)]
+        for field in self.path[:-1]:
+            found = [inner for each in found for inner in values_of(each, field)]
+        return found
+
+    def is_sent(self, holder: Any) -> bool:
+        """Return whether the class that wrote a message has the field."""
+        field, marks = self.path[-1], marks_of(holder)
+        is_listed = marks is not None and field.number in (*marks.null_fields, *marks.empty_fields)
+        return is_listed or has_value(holder, field)
+
+    def affects(self, holder: Any) -> bool:
+        """Return whether the reader would refuse a message, or lose a value of it."""
+        field = self.path[-1]
+        match self.kind:
+            case Kind.UNKNOWN | Kind.RETYPED | Kind.MEMBER:
+                return self.is_sent(holder) and not _has_default(holder, field)
+            case Kind.REQUIRED:
+                return _absence(holder, field) is Absence.OMITTED
+            case Kind.NOT_NULLABLE:
+                return self.is_sent(holder) and _absence(holder, field) is Absence.NULL
+            case Kind.VALUES:
+                return not self.choices.isdisjoint(map(str, values_of(holder, field)))
+            case Kind.KEYS:
+                return not self.choices.isdisjoint(map(str, getattr(holder, field.name)))
+            case Kind.REMOVED | Kind.NOT_RETURNED:
+                return False
+
+
+class ClassPair(NamedTuple):
+    """Two versions of the class at one place, with the fields that lead to each."""
+
+    written: Descriptor
+    read: Descriptor
+    written_path: Path = ()
+    read_path: Path = ()
+
+
+def class_pairs(written: Descriptor, read: Descriptor) -> Iterator[ClassPair]:
+    """Yield each Python class of a reader with what it receives. Only the outermost message may be protobuf's own."""
+    pairs = [ClassPair(written, read)]
+    for pair in islice(pairs, MAX_CLASSES):  # the list grows
+        if class_rules(pair.read) is not None:
+            yield pair
+        for field in pair.written.fields:
+            own = pair.read.fields_by_number.get(field.number)
+            theirs, ours = value_field(field).message_type, own and value_field(own).message_type
+            if own and theirs and ours and class_rules(ours) is not None and len(pairs) < MAX_CLASSES:
+                pairs.append(ClassPair(theirs, ours, (*pair.written_path, field), (*pair.read_path, own)))
+
+
+def request_differences(written: Descriptor, code: Code, method: str, *, is_action: bool) -> Iterator[Difference]:
+    """Compare the type that a request was written with to the one that `code` reads it with."""
+    signature = code.signatures.get(method)
+    no_default = (PayloadField.DEFAULT_UNSPECIFIED, *([PayloadField.DEFAULT_COMPUTED] if is_action else []))
+    for pair in class_pairs(written, signature.input_type) if signature else ():
+        for field in pair.written.fields if class_rules(pair.written) else ():
+            yield from _field_differences((*pair.written_path, field), pair.read, code)
+        for field in pair.read.fields if payload_form(pair.read) != UNION else ():
+            if field.number not in pair.written.fields_by_number and _rule(field).default_kind in no_default:
+                yield Difference(Kind.REQUIRED, (*pair.read_path, field))
+
+
+def response_difference(path: Path, code: Code, method: str, *, accepts_default: bool) -> Difference | None:
+    """Return the difference if a definition reads a field that the response of `code` lacks.
+
+    The definition falls back on the field's default, unless the response also has a field that it does not know. That
+    is no difference if the code declares the field as removed, or with `accepts_default`.
+    """
+    signature = code.signatures.get(method)
+    returned = signature.output_type if signature else None
+    for depth, field in enumerate(path, 1):
+        expected = field.containing_type
+        if returned is None or expected is None or not payload_form(expected):
+            break
+        if (own := returned.fields_by_number.get(field.number)) is None:
+            is_subset = all(each.number in expected.fields_by_number for each in returned.fields)
+            is_accepted = accepts_default or field.name in code.declared(returned).removed_fields
+            falls_back = is_subset and is_accepted and _rule(field).default_kind in _CONSTANT_DEFAULTS
+            is_harmless = falls_back or payload_form(expected) == UNION
+            return None if is_harmless else Difference(Kind.NOT_RETURNED, path[:depth])
+        returned = value_field(own).message_type
+    return None
+
+
+def _field_differences(path: Path, read: Descriptor, code: Code) -> Iterator[Difference]:
+    field = path[-1]
+    if (own := read.fields_by_number.get(field.number)) is not None:
+        theirs, ours = _rule(field), _rule(own)
+        if theirs.nullable and not ours.nullable:
+            yield Difference(Kind.NOT_NULLABLE, path)
+        for kind, sent, accepted in ((Kind.VALUES, theirs.value, ours.value), (Kind.KEYS, theirs.key, ours.key)):
+            if accepted.choices and (lacking := frozenset(sent.choices).difference(accepted.choices)):
+                yield Difference(kind, path, lacking)
+    elif payload_form(read) == UNION:
+        yield Difference(Kind.MEMBER, path)
+    elif field.name in read.fields_by_name:
+        yield Difference(Kind.RETYPED, path)
+    else:
+        yield Difference(Kind.REMOVED if field.name in code.declared(read).removed_fields else Kind.UNKNOWN, path)
+
+
+def _rule(field: FieldDescriptor) -> PayloadField:
+    return field_rule(field) or PayloadField()
+
+
+def _absence(holder: Any, field: FieldDescriptor) -> Absence | None:
+    return None if has_value(holder, field) else absence(field, _rule(field), marks_of(holder))
+
+
+def _has_default(holder: Any, field: FieldDescriptor) -> bool:
+    rule, marks = _rule(field), marks_of(holder)
+    if rule.default_kind not in _CONSTANT_DEFAULTS:
+        return marks is not None and field.number in marks.default_fields
+    if (why := _absence(holder, field)) is not None:
+        return rule.default_kind == (PayloadField.DEFAULT_NULL if why is Absence.NULL else PayloadField.DEFAULT_EMPTY)
+    alone = type(holder)(**{field.name: getattr(holder, field.name)}).SerializePartialToString(deterministic=True)
+    plain = partial(comparable, holder.DESCRIPTOR)
+    return bool(holder.FromString(plain(alone)) == holder.FromString(plain(rule.default_value)))

@@ -1,0 +1,69 @@
+"""A node's copy of the code versions that participants have registered."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import DecodeError
+
+from amends._shared.threads import to_thread
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.versions.code import Code, code_digest
+from amends_coordinator.ports.ledger.deployments import Deployment
+
+if TYPE_CHECKING:
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger.deployments import DeploymentStore
+    from amends_coordinator.ports.telemetry import Telemetry
+
+
+class CodeHistory:
+    """The deployments of all participants. The async methods may raise `LedgerUnavailableError`.
+
+    Attributes:
+        codes: The code of each version. A change of the history replaces this dict.
+        read_s: The elapsed time at which the last read began.
+    """
+
+    def __init__(self, store: DeploymentStore, clock: Clock, telemetry: Telemetry) -> None:
+        self._store, self._clock, self._telemetry = store, clock, telemetry
+        self._rows: dict[str, Deployment] = {}
+        self._lock = asyncio.Lock()
+        self.codes: dict[str, Code] = {}
+        self.read_s = -math.inf
+
+    def deployments(self, participant: str = "") -> list[Deployment]:
+        """Return the readable deployments of one participant or of all, oldest first."""
+        rows = (each for each in self._rows.values() if participant in ("", each.participant))
+        return sorted((each for each in rows if each.code_version in self.codes), key=lambda each: each.created_time)
+
+    async def load(self, unless_after_s: float = math.inf) -> None:
+        """Read the ledger, unless a read began after that elapsed time."""
+        async with self._lock:
+            if self.read_s > unless_after_s:
+                return
+            began_s, rows = self._clock.elapsed_s(), await self._store.deployments(self._rows)
+            if rows.keys() != self._rows.keys():
+                self.codes, self._rows = await self._parsed(rows), rows
+            self.read_s = began_s
+
+    async def record(self, participant: str, content: bytes, *, is_start: bool) -> None:
+        """Store a deployment if an instance starts with other code than the last one, or its code is not stored."""
+        version, earlier = code_digest(content), self.deployments(participant)
+        if all(each.code_version != version for each in (earlier[-1:] if is_start else earlier)):
+            time = max([self._clock.now(), *(Instant(each.created_time + 1) for each in earlier)])
+            await self._store.put_deployment(Deployment(participant, time, version, content))
+            await self.load()
+
+    async def _parsed(self, rows: dict[str, Deployment]) -> dict[str, Code]:
+        codes: dict[str, Code] = {}
+        for row in rows.values():
+            known = codes.get(row.code_version) or self.codes.get(row.code_version)
+            try:
+                codes[row.code_version] = known or await to_thread(Code, row.content)
+            except (DecodeError, DescriptorError) as error:
+                self._telemetry.participant_unreadable(row.participant, error)
+        return codes

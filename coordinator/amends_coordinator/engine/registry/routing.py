@@ -1,0 +1,144 @@
+"""Keeps a call from the instances whose code cannot serve all of it.
+
+Each version of a participant's code is compared once with all others that the participant has registered. A request is
+parsed only if its method's types differ. An instance without a code version gets every call of its services.
+
+If no instance can serve a call, its attempt is not sent and costs no budget. The attempt's reason names the version, so
+that an embedded worker with other code takes the saga over: see `take_over_stranded` in the SQL ledger.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from cachetools import LRUCache
+from google.protobuf.message import DecodeError
+
+from amends._shared import headers
+from amends._shared.payloads.rules import field_rule
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.states import ACTION, Direction, Outcome
+from amends_coordinator.core.text import clean_text
+from amends_coordinator.definitions.versions.differences import Difference, request_differences, response_difference
+from amends_coordinator.ports.ledger import LedgerUnavailableError
+from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
+from amends_coordinator.ports.participants import capable_instances
+
+if TYPE_CHECKING:
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.definitions.versions.code import Code
+    from amends_coordinator.definitions.versions.differences import Path
+    from amends_coordinator.engine.registry.code_history import CodeHistory
+    from amends_coordinator.ports.participants import CallRequest, Directory
+
+CACHED_COMPARISONS = 10_000
+LEDGER_RETRY_DELAY_S = 0.5
+
+
+class _Comparison(NamedTuple):
+    """Why a version can serve no call of a step, or else the differences that depend on a request's values."""
+
+    mismatch: str = ""
+    differences: tuple[Difference, ...] = ()
+
+
+class VersionRouter:
+    """Chooses the code versions that may receive each attempt.
+
+    Args:
+        directory: Finds the live instances.
+        history: Has their code.
+        has_embedded_peers: Other nodes record code versions without a change to the registry.
+    """
+
+    def __init__(self, directory: Directory, history: CodeHistory, *, has_embedded_peers: bool) -> None:
+        self._directory, self._history, self._has_embedded_peers = directory, history, has_embedded_peers
+        self._codes = history.codes
+        self._comparisons: LRUCache[tuple[object, ...], _Comparison] = LRUCache(CACHED_COMPARISONS)
+
+    def is_behind(self, loaded_s: float) -> bool:
+        """Return whether a saga that was loaded at this elapsed time may hold payloads of an unknown version."""
+        return self._has_embedded_peers and self._history.read_s < loaded_s
+
+    async def catch_up(self, loaded_s: float) -> None:
+        """Read the history if it is behind. Sagas that were loaded together share one read."""
+        while self.is_behind(loaded_s):
+            try:
+                await self._history.load(loaded_s)
+            except LedgerUnavailableError:
+                await asyncio.sleep(LEDGER_RETRY_DELAY_S)
+
+    def route(
+        self, request: CallRequest, stored: bytes, definition: CompiledDefinition
+    ) -> tuple[CallRequest, AttemptResult | None]:
+        """Return the request with its `code_versions`, and its result if it must wait. `stored` has its marks."""
+        instances = self._directory.instances(service=request.method.partition("/")[0], participant=request.participant)
+        if not (request.participant and instances):
+            return request, None
+        mismatches: dict[str, str] = {}
+        checked: set[int] = set()
+        for version in {each.code_version for each in instances}:
+            comparison = self._comparison(instances[0].participant, version, request, definition)
+            mismatches[version] = comparison.mismatch or _mismatch(comparison.differences, stored, checked)
+        metadata = request.metadata
+        if checked:
+            metadata += ((headers.CHECKED_FIELDS, ",".join(map(str, sorted(checked)))),)
+        versions = frozenset(version for version, mismatch in mismatches.items() if not mismatch)
+        request = request._replace(code_versions=versions, metadata=metadata)
+        if len(versions) == len(mismatches) or capable_instances(instances, versions):
+            return request, None
+        version = min(mismatches.keys() - versions)
+        subject = "an instance at the same address" if versions else "the running code"
+        text = f"waiting for an instance of {request.participant} that can serve this call: {subject} "
+        message = clean_text(text + mismatches[version])
+        return request, AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=CODE_MISMATCH + version)
+
+    def _comparison(
+        self, participant: str, version: str, request: CallRequest, definition: CompiledDefinition
+    ) -> _Comparison:
+        if self._codes is not self._history.codes:
+            self._codes = self._history.codes
+            self._comparisons.clear()
+        reads = () if request.direction is Direction.COMPENSATION else definition.response_reads(request.step)
+        key = participant, version, request.method, request.direction, reads
+        if (found := self._comparisons.get(key)) is None:
+            names = (participant, request.participant)  # they differ once a service has left an embedded application
+            others = {each.code_version for name in names for each in self._history.deployments(name)} - {version}
+            found = _compare(self._codes.get(version), [self._codes[each] for each in sorted(others)], request, reads)
+            self._comparisons[key] = found
+        return found
+
+
+def _compare(code: Code | None, others: list[Code], request: CallRequest, reads: tuple[Path, ...]) -> _Comparison:
+    method = request.method
+    if code is None:
+        return _Comparison()
+    if method not in code.methods:
+        return _Comparison(f"lacks the method {method} (if a step was renamed, declare its old name in aliases=)")
+    others = [each for each in others if method in each.signatures]
+    for path in reads:
+        own, *theirs = (response_difference(path, each, method, accepts_default=True) for each in (code, *others))
+        if own is not None and None in theirs:
+            return _Comparison(str(own))
+    distinct = {
+        (each.key, str(field_rule(each.path[-1]))): each  # the rule has the default
+        for other in others
+        for each in request_differences(
+            other.signatures[method].input_type, code, method, is_action=request.direction is ACTION
+        )
+    }
+    return _Comparison(differences=tuple(distinct.values()))
+
+
+def _mismatch(differences: tuple[Difference, ...], request: bytes, checked: set[int]) -> str:
+    """Describe the first difference that affects a request. The request's other differing fields join `checked`."""
+    for difference in differences:
+        with suppress(DecodeError):  # another version wrote the request, with a protobuf type
+            holders = difference.holders(request)
+            if any(map(difference.affects, holders)):
+                return str(difference)
+            if any(map(difference.is_sent, holders)):
+                checked.add(difference.path[-1].number)
+    return ""

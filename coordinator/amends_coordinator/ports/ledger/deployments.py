@@ -1,0 +1,40 @@
+"""The part of the ledger port that remembers which versions of its code each participant has run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from amends_coordinator.core.model.ids import Instant
+
+KEPT_DEPLOYMENTS = 100
+
+CODE_MISMATCH = "CODE_MISMATCH_"
+"""Starts the reason of an attempt that no instance could serve. The code version of one of them follows."""
+
+
+class Deployment(NamedTuple):
+    """A participant began to run another version of its code. `content` is a result of `describe_code`."""
+
+    participant: str
+    created_time: Instant
+    code_version: str
+    content: bytes
+
+    @property
+    def id(self) -> str:
+        return f"{self.participant}/{self.created_time}/{self.code_version}"
+
+
+class DeploymentStore(Protocol):
+    """Storage for deployments."""
+
+    async def put_deployment(self, deployment: Deployment) -> None:
+        """Insert a deployment, and keep only the participant's last `KEPT_DEPLOYMENTS`. Idempotent."""
+        ...
+
+    async def deployments(self, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
+        """Return all readable deployments by id. Those in `known` are not read again."""
+        ...

@@ -1,0 +1,122 @@
+"""A call goes only to an instance whose code can serve all of it."""
+
+from dataclasses import replace
+
+import pytest
+from google.protobuf.message_factory import GetMessageClass
+
+from amends import DefinitionError
+from amends._definition.payloads import to_message
+from amends_coordinator.core.model.states import Direction
+from amends_coordinator.definitions.catalog import Catalog
+from amends_coordinator.definitions.compiled import CompiledDefinition
+from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.validation.registration import resolve
+from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.engine.registry.routing import VersionRouter
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.participants import CallRequest, capable_instances
+from tests.support.api.samples import ManualClock
+from tests.support.engine.rig import Telemetry
+from tests.support.engine.versions import SERVICE, version
+
+pytestmark = pytest.mark.unit
+
+CURRENCY = 'currency: str = "EUR"'
+JPY = 'Order(currency="JPY")'
+
+
+async def route(sender, order, live, *, gone=(), receipt=None):
+    """Return the instances that may get a call, or why it waits. The coordinator restarts before the call."""
+    ledger = MemoryLedger()
+    await ledger.open("n", plans=Catalog().plan)
+    first, registry = (Registry(ledger=ledger, clock=ManualClock(), telemetry=Telemetry(), lease_us=9**9) for _ in "12")
+    for each in (*gone, *live):
+        await first.announce(each)
+    for each in gone:
+        await first.withdraw("till", each.instance_id)
+    await registry.open()
+    code, name, direction = sender.module, "Charge", Direction.ACTION
+    message = to_message(code.Order, sender.value(order), "order")
+    if receipt:
+        name, direction = "CompensateCharge", Direction.COMPENSATION
+        both = GetMessageClass(code.till.descriptor.methods_by_name[name].input_type)
+        message = both(action_request=message, action_response=to_message(code.Receipt, sender.value(receipt), ""))
+    resolved = resolve(code.saga.definition())
+    definition = CompiledDefinition(resolved, Schema(resolved.descriptors), ledger_name="")
+    given = {"step": "charge", "direction": direction, "method": f"{SERVICE}/{name}", "participant": "till"}
+    request = CallRequest(**dict.fromkeys(CallRequest._fields, ()) | given)
+    router = VersionRouter(registry, registry.history, has_embedded_peers=False)
+    request, answer = router.route(request, message.SerializeToString(), definition)
+    instances = capable_instances(registry.instances(service=SERVICE, participant="till"), request.code_versions)
+    return answer.message if answer else [each.instance_id for each in instances]
+
+
+@pytest.mark.parametrize(
+    ("written", "read", "served", "waiting", "reason"),
+    [
+        (CURRENCY, "", "currency='EUR'", "currency='JPY'", '__amends_removed__ = ("currency",) in Order'),
+        ("x: int = 1", "", "", "x=0", "lacks the field Order.x"),
+        ("x: int | None = 1", "", "", "x=None", "lacks the field Order.x"),
+        ("x: str | None = None", "", "", "x=''", "lacks the field Order.x"),
+        ("x: tuple[int, ...] = (1,)", "", "", "x=()", "lacks the field Order.x"),
+        ("x: dict[str, Line] = field(default_factory=dict)", "", "", "x={'a': Line()}", "lacks the field Order.x"),
+        ("x: Line = field(default_factory=Line)", "", "", "x=Line('b')", "lacks the field Order.x"),
+        ("x: int = 1", "x: float = 1.0", "", "x=2", "another type for the field Order.x"),
+        ("x: int | None", "x: int", "x=0", "x=None", "None in the field Order.x"),
+        ("x: list[Literal['a', 'b']]", "x: list[Literal['a']]", "x=['a']", "x=['a', 'b']", "lacks the values"),
+        ("x: dict[Literal['a', 'b'], int]", "x: dict[Literal['a'], int]", "x={'a': 1}", "x={'b': 1}", "lacks the keys"),
+        ("x: int | str | Line", "x: int | str", "x=1", "x=Line()", "union member line of the field Order.x"),
+    ],
+)
+async def test_only_a_value_that_would_be_lost_waits(written, read, served, waiting, reason):
+    sender = version(written)
+    own, other = sender.announcement("own"), version(read).announcement("other")
+    assert await route(sender, f"Order({served})", [own, other]) == ["other", "own"]
+    assert await route(sender, f"Order({waiting})", [own, other]) == ["own"]
+    assert reason in await route(sender, f"Order({waiting})", [other], gone=[own])
+
+
+@pytest.mark.parametrize(
+    ("written", "read", "order", "receipt", "reason"),
+    [
+        ({}, {"step": "pay"}, "Order()", None, f"lacks the method {SERVICE}/Charge"),
+        ({}, {"order": "x: int"}, "Order()", None, "requires the field Order.x"),
+        ({"line": "x: int = 0"}, {}, "Order(lines={'a': [Line(), Line(x=1)]})", None, "lacks the field Line.x"),
+        ({"order": CURRENCY}, {}, JPY, "Receipt()", "lacks the field Order.currency"),
+        ({"receipt": "fee: int = 0"}, {}, "Order()", "Receipt(fee=3)", "lacks the field Receipt.fee"),
+        ({"receipt": "x: str", "sku": "charged.response.x"}, {}, "Order()", None, "not return the field Receipt.x"),
+    ],
+)
+async def test_every_part_of_a_call_counts(written, read, order, receipt, reason):
+    sender = version(**written)
+    own, other = sender.announcement("own"), version(**read).announcement("other")
+    assert await route(sender, order, [own, other], receipt=receipt) == ["own"]
+    assert reason in await route(sender, order, [other], gone=[own], receipt=receipt)
+
+
+async def test_field_is_dropped_if_declared_removed_never_registered_or_sent_to_a_released_sdk():
+    sender = version(CURRENCY)
+    gone = [sender.announcement("own")]
+    assert await route(sender, JPY, [version('__amends_removed__ = ("currency",)').announcement("a")], gone=gone) == [
+        "a"
+    ]
+    assert await route(sender, JPY, [version().announcement("a")]) == ["a"]
+    assert await route(sender, JPY, [version().announcement("a", is_released=True)], gone=gone) == ["a"]
+
+
+async def test_call_waits_while_a_load_balancer_may_pick_other_code():
+    sender = version(CURRENCY)
+    live = [sender.announcement("new", address="till:1"), version().announcement("old", address="till:1")]
+    assert "at the same address" in await route(sender, JPY, live)
+
+
+async def test_renewal_without_descriptors_keeps_the_code_version():
+    sender, old = version(CURRENCY), version().announcement("old")
+    assert await route(sender, JPY, [old, sender.announcement("new"), replace(old, descriptors=None)]) == ["new"]
+
+
+@pytest.mark.parametrize("declared", ['= "currency"', "= (1,)", '= ("lines",)', ': tuple[str, ...] = ("x",)'])
+def test_invalid_declaration_is_refused(declared):
+    with pytest.raises(DefinitionError, match="__amends_removed__"):
+        version(f"__amends_removed__ {declared}")

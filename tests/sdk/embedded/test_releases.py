@@ -1,0 +1,40 @@
+"""Workers of different releases on one ledger."""
+
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import psycopg
+import pytest
+
+import amends
+from tests.sdk.embedded import till
+from tests.sdk.embedded.shop import BOUND, QUICK
+from tests.support.waiting import eventually_blocking
+
+pytestmark = pytest.mark.slow
+
+
+@contextmanager
+def worker(url, release):
+    command, env = [sys.executable, "-m", till.__name__, url], os.environ | {"RELEASE": release}
+    with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True) as process:
+        yield process.stdin
+    assert process.returncode == 0
+
+
+@pytest.mark.parametrize(("release", "charged"), [("currency", "500 JPY"), ("removed", "500 EUR")])
+def test_saga_waits_for_a_worker_that_knows_its_field(postgres_ledger, caplog, release, charged):
+    url = postgres_ledger
+    with amends.embedded_sync(url, services=[till.till], settings=QUICK) as old, psycopg.connect(url) as database:
+        with worker(url, "currency") as starts:
+            starts.write("JPY\nEUR\n")
+        old.signal("JPY", "approval", till.Answer())
+        eventually_blocking(lambda: "__amends_removed__" in caplog.text, what="the wait is logged")
+        assert database.execute("SELECT waits_for FROM saga WHERE id = 'JPY'").fetchone()[0].endswith("(other code)")
+        database.rollback()
+        old.signal("EUR", "approval", till.Answer())
+        assert old.handle(till.pay, "EUR").wait(BOUND).output.text == "500 EUR"
+        with worker(url, release):
+            assert old.handle(till.pay, "JPY").wait(BOUND).output.text == charged

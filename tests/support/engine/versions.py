@@ -1,0 +1,82 @@
+"""Several versions of one application in this process."""
+
+import sys
+from dataclasses import dataclass
+from itertools import count
+from types import ModuleType
+
+from amends._definition.payloads.declarations import payload_classes
+from amends.participant._dispatch.services import files_of
+from amends_coordinator.engine.registry.announcements import Announcement
+
+SERVICE = "versions.v0000.Till"
+
+_SOURCE = """
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Literal
+from amends import Saga, Service
+
+@dataclass
+class Line:
+    sku: str = ""
+    {line}
+
+@dataclass(kw_only=True)
+class Order:
+    lines: dict[str, list[Line]] = field(default_factory=dict)
+    {order}
+
+@dataclass(kw_only=True)
+class Receipt:
+    {receipt}
+
+till = Service(__name__ + ".Till")
+
+@till.step
+def {step}(order: Order) -> Receipt: ...
+
+@{step}.compensate
+def refund(order: Order, receipt: Receipt | None) -> None: ...
+
+@till.step
+def ship(line: Line) -> None: ...
+
+saga = Saga("order", input=Order)
+charged = saga.step("charge", {step}(saga.input))
+saga.wait_for("approval", Line, timeout=timedelta(minutes=10))
+saga.pivot("ship", ship.bind(Line)(sku={sku}))
+"""
+_numbers = count(1)
+
+
+@dataclass
+class Version:
+    module: ModuleType
+
+    def value(self, expression):
+        return eval(expression, vars(self.module))  # noqa: S307 - test code
+
+    def renamed(self, message):
+        """A process has one type of each name, so every version has its own package until here."""
+        return message.FromString(message.SerializeToString().replace(self.module.__name__[-5:].encode(), b"v0000"))
+
+    def announcement(self, instance, *, address="", is_released=False):
+        files = files_of([self.module.till.descriptor])
+        return Announcement(
+            participant="till",
+            services=(SERVICE,),
+            descriptors=self.renamed(files),
+            payload_classes=None if is_released else self.renamed(payload_classes(files)),
+            instance_id=instance,
+            address=address or f"{instance}:1",
+            capacity=0,
+        )
+
+
+def version(order="", *, line="", receipt="pass", step="charge", sku='"a"'):
+    """Return the application with further lines in its classes."""
+    module = ModuleType(f"versions.v{next(_numbers):04}")
+    sys.modules[module.__name__] = module
+    exec(_SOURCE.format(order=order, line=line, receipt=receipt, step=step, sku=sku), vars(module))  # noqa: S102 - test code
+    return Version(module)
