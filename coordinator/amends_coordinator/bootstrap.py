@@ -30,6 +30,7 @@ from amends_coordinator.ports.ledger import (
     ForeignNodeError,
     LedgerError,
     LedgerLockedError,
+    LedgerNameError,
     LedgerUnavailableError,
     NodeFencedError,
 )
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from amends_coordinator.node import EventCallback
+    from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.telemetry.exporters import Exports
 
 __all__ = [
@@ -105,7 +107,7 @@ async def serve(
     if embedding is None:
         await to_thread(_create_if_missing, settings.ledger_url)
     else:
-        await to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, embedded=True)
+        await to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, application=embedding.application)
     exports = await to_thread(_open_exports, settings, embedded=embedding is not None)
     server = ApiServer(api_settings(settings, security, embedding))
     try:
@@ -138,19 +140,12 @@ async def _serve_incarnations(
 ) -> None:
     metrics = None if exports is None else exports.metrics
     has_started = False
+    is_name_set = "ledger_name" in settings.model_fields_set
+    name_if_new = "" if is_name_set or embedding is None else embedding.ledger_name
     while not (has_started and stopping.is_set()):
-        ledger = open_ledger(
-            settings.ledger_url,
-            schema=settings.ledger_schema,
-            key_file=settings.encryption_key_file,
-            lease_s=settings.lease_ttl_s,
-            batch_written=None if metrics is None else metrics.batch_written,
-            letters_opened=None if metrics is None else metrics.letters_opened,
-            application=None if embedding is None else embedding.application,
-        )
         coordinator = Coordinator(
             settings,
-            ledger=ledger,
+            ledger=_new_ledger(settings, exports, embedding, name_if_new),
             server=server,
             on_event=on_event,
             exports=exports,
@@ -166,13 +161,19 @@ async def _serve_incarnations(
             settings = settings.model_copy(update={"start_held": False})  # fencing must not undo a release
             await _first_of(coordinator.run(), stopping.wait())
             return
+        except LedgerNameError as error:
+            if is_name_set:
+                raise
+            failure = error
         except (LedgerLockedError, LedgerUnavailableError, NodeFencedError) as error:
             if not has_started:
                 raise
             failure = error
         finally:
             await (coordinator.stop(settings.stop_grace_s) if failure is None else coordinator.abandon())
-        if isinstance(failure, NodeFencedError):
+        if isinstance(failure, LedgerNameError):  # an incarnation is wired with the name before it opens the ledger
+            settings = settings.model_copy(update={"ledger_name": failure.stored})
+        elif isinstance(failure, NodeFencedError):
             _log.warning(names.NODE_FENCED, **{names.ERROR: str(failure)})
             if metrics is not None:
                 metrics.node_fenced()
@@ -180,6 +181,21 @@ async def _serve_incarnations(
             _log.warning(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(failure)})
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), RETRY_DELAY_S)
+
+
+def _new_ledger(settings: Settings, exports: Exports | None, embedding: Embedding | None, name_if_new: str) -> Ledger:
+    metrics = None if exports is None else exports.metrics
+    return open_ledger(
+        settings.ledger_url,
+        schema=settings.ledger_schema,
+        key_file=settings.encryption_key_file,
+        lease_s=settings.lease_ttl_s,
+        batch_written=None if metrics is None else metrics.batch_written,
+        letters_opened=None if metrics is None else metrics.letters_opened,
+        application=None if embedding is None else embedding.application,
+        name=settings.ledger_name,
+        name_if_new=name_if_new,
+    )
 
 
 async def _first_of(running: Coroutine[Any, Any, None], stopping: Coroutine[Any, Any, Any]) -> None:

@@ -10,7 +10,7 @@ from amends._shared.inputs import clean
 from amends_coordinator.definitions.versions.code import code_digest
 from amends_coordinator.ledger.factory import MEMORY_URL, dialect_of
 from amends_coordinator.ports.ledger import LedgerError
-from amends_coordinator.ports.ledger.cluster import Application
+from amends_coordinator.ports.ledger.cluster import EMBEDDED_NAME, Application
 from amends_coordinator.settings import Settings, SettingsError
 
 if TYPE_CHECKING:
@@ -47,6 +47,11 @@ class Embedding:
         return Application(
             name=self.participant.participant, code_version=version, services=frozenset(self.participant.services)
         )
+
+    @property
+    def ledger_name(self) -> str:
+        """The name for a new ledger. Empty if the application has no name of its own."""
+        return "" if self.participant.participant == EMBEDDED_NAME else self.participant.participant
 
 
 class EmbeddedSettings(Settings):

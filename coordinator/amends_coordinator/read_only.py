@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.grpc_api.server import ApiServer
 from amends_coordinator.ledger.factory import open_read_only
 from amends_coordinator.node import Coordinator, api_settings
+from amends_coordinator.ports.ledger import LedgerNameError
 from amends_coordinator.security import Security
 
 if TYPE_CHECKING:
@@ -21,11 +22,21 @@ if TYPE_CHECKING:
 async def serve_read_only(settings: Settings, unix_address: str) -> AsyncGenerator[None]:
     """Serve while the block runs. Other RPCs return UNIMPLEMENTED. Raises `LedgerError` or `CannotListenError`."""
     settings = settings.model_copy(update={"start_held": False, "participants_file": ""})  # both would write
-    ledger = open_read_only(settings.ledger_url, schema=settings.ledger_schema, key_file=settings.encryption_key_file)
     server = ApiServer(replace(api_settings(settings, Security(settings)), unix_address=unix_address, read_only=True))
-    coordinator = Coordinator(settings, ledger=ledger, server=server)
+    coordinator = _coordinator(settings, server)
     try:
-        await coordinator.start()  # Only `run` would claim sagas.
+        try:
+            await coordinator.start()  # Only `run` would claim sagas.
+        except LedgerNameError as error:  # Responses show idempotency keys.
+            await coordinator.abandon()
+            coordinator = _coordinator(settings.model_copy(update={"ledger_name": error.stored}), server)
+            await coordinator.start()
         yield
     finally:
         await coordinator.stop(0)
+
+
+def _coordinator(settings: Settings, server: ApiServer) -> Coordinator:
+    url, key_file = settings.ledger_url, settings.encryption_key_file
+    ledger = open_read_only(url, schema=settings.ledger_schema, key_file=key_file, name=settings.ledger_name)
+    return Coordinator(settings, ledger=ledger, server=server)

@@ -61,7 +61,7 @@ class Settings(BaseSettings):
 
     ledger_schema: str = ""
     """The PostgreSQL schema that holds the ledger's tables. Default: the schema of an existing ledger. A new one
-    follows the connection's `search_path`, and in embedded mode goes into `amends_ledger`."""
+    goes into `amends_ledger` or follows the `search_path`."""
 
     encryption_key_file: str = ""
     """A file of keys from `amends key create`. The first one encrypts payloads in the ledger. Unset: no encryption."""
@@ -130,7 +130,7 @@ class Settings(BaseSettings):
 
     ledger_name: str = Field(default="default", pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
     """Part of every idempotency key's UUID, so that staging and production can share a participant. Never change it
-    while sagas run.
+    while sagas run. If it is unset, a new embedded ledger stores the application's `name`, which every node then uses.
     """
 
     node_name: str = Field(default="", pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,63})?$")

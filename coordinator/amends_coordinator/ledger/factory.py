@@ -22,7 +22,7 @@ MEMORY_URL = "memory:"
 DEFAULT_LEASE_S = 10.0
 
 
-def open_ledger(
+def open_ledger(  # noqa: PLR0913 - each option has a default and is given by name
     url: str,
     *,
     schema: str = "",
@@ -31,42 +31,53 @@ def open_ledger(
     batch_written: Callable[[int, float], None] | None = None,
     letters_opened: LettersOpened | None = None,
     application: Application | None = None,
+    name: str = "",
+    name_if_new: str = "",
 ) -> Ledger:
     """Create the adapter for a URL. The caller then calls its `open` method.
 
     Args:
         url: `memory:`, `sqlite:///relative/path`, `sqlite:////absolute/path`, or `postgresql://…` with libpq options.
-        schema: The PostgreSQL schema of the ledger. Empty follows the role's `search_path`.
+        schema: The PostgreSQL schema of the ledger. Empty searches for it.
         key_file: The file of encryption keys. Empty stores payloads in plaintext.
         lease_s: How long a node keeps its sagas after its last heartbeat.
         batch_written: Called in the writer thread with the size and duration (seconds) of each committed batch.
         letters_opened: Called with the reason and count of dead letters opened outside a decision.
         application: The application that embeds this node. Only its nodes may then share the ledger.
+        name: The ledger name in this node's idempotency keys. `open` raises `LedgerNameError` if another is stored.
+        name_if_new: The name to store if this is the first node of a new ledger.
     """
     if url == MEMORY_URL:
         return MemoryLedger(letters_opened=letters_opened)
     from amends_coordinator.ledger.sql.encryption import load_keyring
     from amends_coordinator.ledger.sql.ledger import SqlLedger
 
-    dialect = dialect_of(url, schema=schema, lease_s=lease_s)
+    dialect = dialect_of(url, schema=schema, lease_s=lease_s, application=application)
     dialect.keyring = load_keyring(key_file)
-    return SqlLedger(dialect, batch_written=batch_written, letters_opened=letters_opened, application=application)
+    return SqlLedger(
+        dialect,
+        batch_written=batch_written,
+        letters_opened=letters_opened,
+        application=application,
+        name=name,
+        name_if_new=name_if_new,
+    )
 
 
-def open_read_only(url: str, *, schema: str, key_file: str) -> Ledger:
+def open_read_only(url: str, *, schema: str, key_file: str, name: str = "") -> Ledger:
     """Like `open_ledger`, for a SQL ledger that is only read."""
     from amends_coordinator.ledger.sql.encryption import load_keyring
     from amends_coordinator.ledger.sql.ledger import ReadOnlyLedger
 
     dialect = dialect_of(url, schema=schema)
     dialect.keyring = load_keyring(key_file)
-    return ReadOnlyLedger(dialect)
+    return ReadOnlyLedger(dialect, name=name)
 
 
-def upgrade(url: str, *, schema: str = "", embedded: bool = False) -> None:
+def upgrade(url: str, *, schema: str = "", application: Application | None = None) -> None:
     """Create the ledger or upgrade it to this release's revision. Safe to repeat.
 
-    An `embedded` node shares the application's database, so a new PostgreSQL ledger gets a schema of its own.
+    An embedded node shares the database of its `application`, so a new PostgreSQL ledger gets a schema of its own.
 
     Raises:
         LedgerLockedError: A single-node coordinator is using the ledger.
@@ -76,7 +87,7 @@ def upgrade(url: str, *, schema: str = "", embedded: bool = False) -> None:
     if url != MEMORY_URL:
         from amends_coordinator.ledger.sql.migrate import upgrade_database
 
-        upgrade_database(dialect_of(url, schema=schema, embedded=embedded))
+        upgrade_database(dialect_of(url, schema=schema, application=application))
 
 
 def reencrypt_ledger(url: str, *, schema: str, key_file: str) -> int:
@@ -90,7 +101,9 @@ def reencrypt_ledger(url: str, *, schema: str, key_file: str) -> int:
     return key_rotation.reencrypt(dialect)
 
 
-def dialect_of(url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S, embedded: bool = False) -> SqlDialect:
+def dialect_of(
+    url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S, application: Application | None = None
+) -> SqlDialect:
     from amends_coordinator.ledger.sql import urls
     from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 
@@ -98,7 +111,7 @@ def dialect_of(url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S, 
     if parsed.drivername != "sqlite":
         from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
 
-        return PostgresqlDialect(parsed, schema=schema, lease_s=lease_s, embedded=embedded)
+        return PostgresqlDialect(parsed, schema=schema, lease_s=lease_s, application=application)
     if schema:
         raise LedgerError("SQLite has no schemas: unset AMENDS_LEDGER_SCHEMA or use a PostgreSQL ledger")
     return SqliteDialect(parsed)

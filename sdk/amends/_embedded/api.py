@@ -55,7 +55,8 @@ async def embedded(
     Args:
         url: The ledger: `sqlite:///file` for one process, or `postgresql://…` for any number.
         services: Each `Service` and gRPC servicer that the sagas call.
-        name: The name of their participant, as for `ParticipantServer`.
+        name: The name of their participant, as for `ParticipantServer`. A new ledger stores it as the scope of its
+            idempotency keys, unless `ledger_name` is set.
         settings: Coordinator settings by their lower-case names, such as `{"ledger_schema": "sagas"}`. They override
             the `AMENDS_*` variables. Settings for ports, TLS, authentication and log output do not apply.
         relay: Runs an outbox relay for as long as the coordinator. It is called as `relay(client=client)`, so

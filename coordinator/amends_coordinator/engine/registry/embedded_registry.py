@@ -83,7 +83,8 @@ class EmbeddedRegistry(Registry):
         return service in self._services if participant == self._name else super().may_serve(participant, service)
 
     def instances(self, *, service: str, participant: str) -> Sequence[InstanceRow]:
-        if service in self._services and participant in {"", self._name}:
+        # A name that nobody has registered is empty, or an earlier name of this application.
+        if service in self._services and (participant == self._name or self._known.get(participant) is None):
             return self._own.instances
         return super().instances(service=service, participant=participant)
 

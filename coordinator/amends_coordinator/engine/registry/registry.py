@@ -35,6 +35,7 @@ from amends_coordinator.engine.registry.errors import (
 )
 from amends_coordinator.engine.registry.known_participants import STATIC_ID, KnownParticipants
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
+from amends_coordinator.ports.ledger.cluster import EMBEDDED_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -47,9 +48,6 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.grants import ParticipantGrants
     from amends_coordinator.ports.ledger import AuditEntry, Ledger
     from amends_coordinator.ports.telemetry import Telemetry
-
-EMBEDDED_NAME = "amends-embedded"
-"""The default name of an embedded participant. Once a service has moved out, its only participant gets these calls."""
 
 LEASE_SLACK_US = 3_600_000_000
 """Another node may grant leases that are this much longer than our own."""

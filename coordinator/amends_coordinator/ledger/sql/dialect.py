@@ -133,6 +133,8 @@ class SqlDialect(Protocol):
 
     place: str
     """The database's location without credentials, for messages."""
+    login: str
+    """What led to the ledger's schema, known after the first transaction. Empty if there was no search."""
     keyring: Keyring
     """The keys of its encrypted columns."""
     noun: str

@@ -134,7 +134,7 @@ class _Access:
 
 
 class SqlLedger:
-    """Implements `Ledger`. See `open_ledger` for the callbacks.
+    """Implements `Ledger`. See `open_ledger` for the other arguments.
 
     Args:
         dialect: The database.
@@ -151,8 +151,11 @@ class SqlLedger:
         batch_written: BatchWritten | None = None,
         letters_opened: LettersOpened | None = None,
         application: Application | None = None,
+        name: str = "",
+        name_if_new: str = "",
     ) -> None:
         self._application = application
+        self._name, self._name_if_new = name, name_if_new
         self._next_stranded_s = 0.0
         self._dialect = dialect
         self._letters_opened = letters_opened
@@ -212,6 +215,9 @@ class SqlLedger:
         def register(connection: Connection) -> Row[Any] | None:
             self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
             self.unlimited_until = migrate.unlimited_until(connection)
+            if self._name:
+                membership.name_new_ledger(connection, self._name_if_new)
+                membership.require_name(connection, self._name)
             foreign = membership.register(connection, self._dialect, access.node, lease_s, self._application)
             if foreign is None:
                 register_key(connection, self._dialect, access.node)
@@ -591,6 +597,8 @@ class ReadOnlyLedger(SqlLedger):
         try:
             if revision < REVISION:
                 await pool.run(older_schema.adapt_queries)
+            if self._name and revision >= membership.STORED_NAME_REVISION:
+                await pool.run(partial(membership.require_name, name=self._name))
             await pool.run(partial(require_keys, dialect=self._dialect))
         except BaseException:
             await self.close()

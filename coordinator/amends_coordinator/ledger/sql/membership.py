@@ -21,7 +21,13 @@ from amends_coordinator.ledger.sql.schema import (
     node,
     saga,
 )
-from amends_coordinator.ports.ledger import ForeignNodeError, LedgerSchemaError, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.ledger import (
+    ForeignNodeError,
+    LedgerNameError,
+    LedgerSchemaError,
+    LedgerUnavailableError,
+    NodeFencedError,
+)
 from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotClaim
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
@@ -37,6 +43,9 @@ SLICE = 500
 """The maximum number of sagas per statement."""
 
 STRANDED_PER_CLAIM = 100
+
+STORED_NAME_REVISION = "0022"
+"""Nodes before this revision ignore a stored ledger name, so they would send other idempotency keys."""
 
 IS_UNOWNED = or_(saga.c.owner.is_(None), exists().where(node.c.node_id == saga.c.owner, node.c.released))
 """An unloaded or ended saga keeps the id of its last owner, and can become due after that node is gone."""
@@ -70,7 +79,7 @@ def register(
     if dialect.shared and (foreign := _foreign_node(connection, application)) is not None:
         return foreign
     started_time = _DATABASE_TIME if dialect.shared else Instant(time.time_ns() // 1_000)
-    row = {"node_id": node_id, "fenced": False, "format": FORMAT, "revision": REVISION}
+    row = {"node_id": node_id, "fenced": False, "format": FORMAT, "revision": REVISION, "login": dialect.login}
     if application is not None:
         row["application"] = json.dumps(
             {
@@ -85,11 +94,27 @@ def register(
     return None
 
 
+def name_new_ledger(connection: Connection, name: str) -> None:
+    """Store a name if no node has used the ledger, so that no key changes. Call it in the transaction of `register`."""
+    unnamed = select(compatibility.c.oldest_revision).where(compatibility.c.ledger_name.is_(None))
+    oldest = connection.scalar(unnamed.with_for_update())
+    if name and oldest is not None and connection.scalar(select(node.c.node_id).limit(1)) is None:
+        oldest = max(oldest, STORED_NAME_REVISION)
+        connection.execute(update(compatibility).values(ledger_name=name, oldest_revision=oldest))
+
+
+def require_name(connection: Connection, name: str) -> None:
+    """Raise `LedgerNameError` if the ledger stores another name."""
+    stored = connection.scalar(select(compatibility.c.ledger_name))
+    if stored and stored != name:
+        raise LedgerNameError(stored)
+
+
 def _foreign_node(connection: Connection, application: Application | None) -> Row[Any] | None:
     """Return a node that runs another application and holds a lease. Those whose lease has ended are fenced."""
     now = connection.execute(select(_DATABASE_TIME)).scalar_one()
     for row in connection.execute(select(node).where(~node.c.fenced).order_by(node.c.node_id)).all():
-        other = _application(row)
+        other = Application.from_json(row.application)
         if other == application or (other and application and other.is_version_of(application)):
             continue
         if (row.heartbeat_time or row.started_time) + row.lease_us > now:
@@ -99,7 +124,7 @@ def _foreign_node(connection: Connection, application: Application | None) -> Ro
 
 
 def foreign_node_error(row: Row[Any], application: Application | None, place: str) -> ForeignNodeError:
-    other = _application(row)
+    other = Application.from_json(row.application)
     if other is None:
         advice = "Connect to it with SagaClient and ParticipantServer, stop it first, or embed another ledger"
         return ForeignNodeError(f"a separate coordinator (node {row.node_id}) uses the ledger at {place}. {advice}")
@@ -111,14 +136,6 @@ def foreign_node_error(row: Row[Any], application: Application | None, place: st
         "AMENDS_LEDGER_SCHEMA. If this is a new version, keep its name, and add and remove services in separate "
         "deployments"
     )
-
-
-def _application(row: Row[Any]) -> Application | None:
-    stored = json.loads(row.application)
-    if stored is None:
-        return None
-    version = stored.get("code_version", "")
-    return Application(name=stored["name"], services=frozenset(stored["services"]), code_version=version)
 
 
 def _describe(application: Application) -> str:
@@ -197,7 +214,7 @@ def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
 def take_over_stranded(connection: Connection, node_id: NodeId, application: Application) -> None:
     """Take sagas with a call that their owner's version of the application cannot serve, and this version may."""
     for peer in connection.execute(select(node).where(~node.c.fenced)).all():
-        other = _application(peer)
+        other = Application.from_json(peer.application)
         if other is None or not (causes := _reasons_to_take_over(application, other)):
             continue
         waits = exists().where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, or_(*causes))

@@ -130,7 +130,9 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
                 "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
             )
     command.upgrade(config, "head")
-    if found is not None and found <= _FIRST_RELEASE_REVISION:
+    if found is None:
+        connection.execute(update(compatibility).values(ledger_name=None))
+    elif found <= _FIRST_RELEASE_REVISION:
         connection.execute(update(compatibility).values(whole_responses=True))
     fence_incompatible(connection, dialect)
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0021"
+REVISION = "0022"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -131,6 +131,12 @@ compatibility = Table(
     _instant(
         "unlimited_until", "Sagas that started until this time (UTC) have no size limit; null: none.", nullable=True
     ),
+    Column(
+        "ledger_name",
+        Text(),
+        server_default="",
+        comment="The scope of idempotency keys; empty or null: AMENDS_LEDGER_NAME. The first node may replace null.",
+    ),
     comment="One row. A migration that removes or redefines anything raises it.",
 )
 
@@ -151,6 +157,11 @@ node = Table(
         Text(),
         "null",
         "The name and services of the application that embeds it, as JSON; null: a separate coordinator.",
+    ),
+    Column(
+        "login",
+        Text(),
+        comment="Its role and its connection's search_path, as JSON; empty: it was given the schema; null: unknown.",
     ),
     comment="The incarnations of coordinator processes that ever held this ledger.",
 )

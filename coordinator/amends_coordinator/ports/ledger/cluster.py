@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -10,6 +11,9 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
     from amends_coordinator.ports.ledger.records import InstanceRow, ParticipantRow, StoredSaga
+
+EMBEDDED_NAME = "amends-embedded"
+"""The default name of an embedded participant. Once a service has moved out, its only participant gets these calls."""
 
 
 class SlotClaim(NamedTuple):
@@ -26,6 +30,15 @@ class Application:
     name: str
     services: frozenset[str]
     code_version: str = ""
+
+    @classmethod
+    def from_json(cls, text: str) -> Application | None:
+        """Parse what a node has stored. A separate coordinator stores `null`."""
+        stored = json.loads(text)
+        if stored is None:
+            return None
+        version = stored.get("code_version", "")
+        return cls(name=stored["name"], services=frozenset(stored["services"]), code_version=version)
 
     def is_version_of(self, other: Application) -> bool:
         """Return whether the two differ at most by services that one deployment added or removed."""

@@ -34,6 +34,17 @@ class LedgerLockedError(LedgerError):
     """Another process holds this ledger. Stop it or use another ledger."""
 
 
+class LedgerNameError(LedgerError):
+    """The ledger has another name than this node puts in idempotency keys. Open it again with the `stored` one."""
+
+    def __init__(self, stored: str) -> None:
+        super().__init__(
+            f"the ledger stores the name {stored!r}, and another one would change its idempotency keys: "
+            f"unset AMENDS_LEDGER_NAME (ledger_name), or set it to {stored}"
+        )
+        self.stored = stored
+
+
 class ForeignNodeError(LedgerLockedError):
     """A running node belongs to another application, or only one of the two is embedded. Stop one of them."""
 

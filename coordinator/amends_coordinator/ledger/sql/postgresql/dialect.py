@@ -37,6 +37,7 @@ from amends_coordinator.ledger.sql.postgresql import pipeline, primary
 from amends_coordinator.ledger.sql.postgresql.advisory_lock import lock_for_migration
 from amends_coordinator.ledger.sql.postgresql.arrays import Arrays
 from amends_coordinator.ledger.sql.postgresql.batch_statement import batch_statement
+from amends_coordinator.ledger.sql.postgresql.schema_lookup import MAX_NAME_BYTES, Session, find_schema
 from amends_coordinator.ledger.sql.urls import without_credentials
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError
 
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ledger.sql.dialect import BatchRows, BulkStatements, Lock
+    from amends_coordinator.ports.ledger.cluster import Application
 
 LONGEST_LOCK_WAIT_S = 1.0
 """A healthy ledger holds no lock for longer. The timeout also stays below half the lease."""
@@ -73,7 +75,7 @@ _LOCKED = frozenset({"55P03", "57014"})  # lock timeout, statement timeout
 _DATA_CLASSES = frozenset({"21", "22", "23", "54"})  # cardinality, data, constraints, limits of the program
 _NO_DATABASE = re.compile(r'database ".*" does not exist')
 _REASONS = {
-    "25006": "the server is read-only, so it is a standby or a former primary",
+    "25006": "the server is read-only, so it is a standby or a former primary: connect to the primary",
     "28000": "the server does not authorise this user",
     "28P01": "password authentication failed",
     "3D000": "there is no such database: make it with createdb",
@@ -82,6 +84,28 @@ _REASONS = {
     "57P01": "an administrator or a server shutdown terminated the connection",
     "57P02": "the server crashed",
     "57P03": "the server is starting up",
+}
+# By message, because connection errors have no SQLSTATE, and all missing privileges share one. The first match applies.
+_REMEDIES = {
+    "CONNECT privilege": "run GRANT CONNECT ON DATABASE for the role",
+    "permission denied for database": (
+        "run GRANT CREATE ON DATABASE for the role, or CREATE SCHEMA {schema} AUTHORIZATION the role, "
+        "or set AMENDS_LEDGER_SCHEMA to a schema that it owns"
+    ),
+    "permission denied for schema": (
+        "run GRANT USAGE, CREATE ON SCHEMA {schema} for the role, or set AMENDS_LEDGER_SCHEMA to a schema that it owns"
+    ),
+    "permission denied for (table|sequence)": (
+        "GRANT the role SELECT, INSERT, UPDATE, DELETE ON ALL TABLES and USAGE ON ALL SEQUENCES IN SCHEMA {schema}"
+    ),
+    "permission denied for (function|view)": "GRANT the role access to it, as PostgreSQL does by default",
+    "must be owner": "run `amends migrate` as the role that owns the tables",
+    "row-level security": "connect as the tables' owner, or run ALTER TABLE ... DISABLE ROW LEVEL SECURITY on each",
+    "too many (connections|clients)|connection slots": "raise CONNECTION LIMIT or max_connections, or use a pooler",
+    "not permitted to log in": "run ALTER ROLE ... LOGIN",
+    r"pg_hba\.conf": "allow this host and role on the server, or add ?sslmode=require to the URL",
+    "password authentication failed|no password supplied|role .* does not exist": "check the URL's user and password",
+    "unsupported startup parameter": "remove `options` from the URL, and choose the schema with AMENDS_LEDGER_SCHEMA",
 }
 
 _MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
@@ -94,17 +118,9 @@ _SERVER_STATE = (
     + primary.MAY_BE_READ_ONLY
 )
 _SCHEMA_IS_USABLE = text("SELECT has_schema_privilege(oid, 'USAGE') FROM pg_namespace WHERE nspname = :schema")
-# The first schema on the search path that holds a ledger, or else the schema for a new one. Unless someone has chosen a
-# search path, an embedded node creates its ledger in `amends_ledger`, and every node finds it there.
-_FIND_SCHEMA = text("""
-WITH own AS (SELECT 'amends_ledger'::name AS name WHERE current_setting('search_path') = '"$user", public')
-SELECT coalesce((
-    SELECT nspname FROM pg_namespace
-    JOIN pg_class ON relnamespace = pg_namespace.oid JOIN pg_attribute ON attrelid = pg_class.oid
-    WHERE (nspname = ANY(current_schemas(false)) OR nspname IN (SELECT name FROM own))
-    AND relname = 'saga' AND attname = 'input_hash_recipe'
-    ORDER BY array_position(current_schemas(false), nspname) LIMIT 1
-), (SELECT name FROM own WHERE :embedded), current_schema())
+_LACKS_POLICY = text("""
+SELECT row_security_active(oid) AND NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid)
+FROM pg_class WHERE oid = to_regclass('amends_version')
 """)
 
 
@@ -119,15 +135,18 @@ class PostgresqlDialect:
     )
     upgrades_on_open = False
 
-    def __init__(self, url: URL, *, schema: str = "", lease_s: float = 10.0, embedded: bool = False) -> None:
+    def __init__(
+        self, url: URL, *, schema: str = "", lease_s: float = 10.0, application: Application | None = None
+    ) -> None:
         # PostgreSQL would silently truncate a longer name.
-        if not schema.isprintable() or len(schema.encode()) > 63 or schema.startswith(("pg_", "$")):
+        if not schema.isprintable() or len(schema.encode()) > MAX_NAME_BYTES or schema.startswith(("pg_", "$")):
             raise LedgerError(
                 f"invalid AMENDS_LEDGER_SCHEMA {schema!r}: use up to 63 bytes of printable text, no pg_ or $ prefix"
             )
         self._url = url
         self._schema = schema
-        self._embedded = embedded
+        self._application = application
+        self.login = ""
         self._lease_s = lease_s
         self._set_local = ""
         self._replan_s = 0.0
@@ -160,7 +179,12 @@ class PostgresqlDialect:
         usable = connection.execute(_SCHEMA_IS_USABLE, {"schema": self._schema}).scalar()
         if usable is False or not self._schema:
             raise LedgerSchemaError(
-                f"the role has no usable schema at {self.place}: grant it USAGE, or change AMENDS_LEDGER_SCHEMA"
+                f"the role has no usable schema at {self.place}: grant it USAGE on "
+                f"{self._schema or 'a schema of its search_path'}, or change AMENDS_LEDGER_SCHEMA"
+            )
+        if connection.execute(_LACKS_POLICY).scalar():  # The ledger would look empty.
+            raise LedgerSchemaError(
+                f"row-level security hides the ledger at {self.place}: {_REMEDIES['row-level security']}"
             )
         if create:
             connection.exec_driver_sql(f"SET LOCAL statement_timeout = 0; {_MAY_IDLE}")
@@ -304,9 +328,11 @@ class PostgresqlDialect:
             return _REASONS[state]
         diagnosis = getattr(error.orig, "diag", None)
         message = getattr(diagnosis, "message_primary", None) or " ".join(str(error.orig).split())
+        remedy = next((f"; {each}" for pattern, each in _REMEDIES.items() if re.search(pattern, message)), "")
         for secret in (self._url.password, *self._url.normalized_query.get("password", ())):
             message = message.replace(str(secret), "***") if secret else message
-        return f"PostgreSQL says: {message}" + ("" if state is None else f" (SQLSTATE {state})")
+        code = "" if state is None else f" (SQLSTATE {state})"
+        return f"PostgreSQL says: {message}{code}" + remedy.format(schema=sql.Identifier(self._schema).as_string())
 
     def is_corrupt(self, error: DBAPIError) -> bool:
         del error
@@ -330,7 +356,9 @@ class PostgresqlDialect:
 
     def _inspect_server(self, connection: Connection) -> str:
         """Find the ledger's schema, and return a statement that applies the settings which this server supports."""
-        self._schema = self._schema or connection.execute(_FIND_SCHEMA, {"embedded": self._embedded}).scalar() or ""
+        if not self._schema:
+            session = Session.of(connection)
+            self._schema, self.login = find_schema(connection, session, self._application), session.login
         supported = set(connection.exec_driver_sql("SELECT name FROM pg_settings").scalars())
         calls = [
             f"set_config('{name}', {sql.quote(value)}, true)"

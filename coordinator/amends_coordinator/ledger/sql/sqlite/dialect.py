@@ -67,6 +67,7 @@ class SqliteDialect:
     """
 
     keyring = PLAINTEXT
+    login = ""
     noun = "file"
     shared = False
     response_timeout_s = float("inf")  # There is no network, and lock waits time out.

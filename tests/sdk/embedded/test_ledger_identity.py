@@ -1,0 +1,184 @@
+"""An application keeps its ledger and its idempotency keys, and shares neither with another one."""
+
+import asyncio
+from urllib.parse import quote
+
+import pytest
+
+import amends
+from amends import Compensated, EmbeddedError, ParticipantServer, Saga, SagaClient, Service, current_step
+from amends.keys import key_uuid
+from amends_coordinator import bootstrap
+from amends_coordinator.read_only import serve_read_only
+from tests.sdk.embedded.shop import BOUND, QUICK, SERVICES, Order, approve, calls, mail
+from tests.sdk.embedded.test_postgresql import separate_coordinator, sql
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+SUPABASE_PATH = r'"\$user", public, extensions'
+
+cards = Service("identity.Cards")
+
+
+@cards.step
+def charge(order: Order) -> None:
+    step = current_step()
+    assert str(step.key_uuid) == str(key_uuid(step.ledger, step.key))
+    calls.append(step.ledger)
+
+
+checkout = Saga("checkout", input=Order)
+checkout.pivot("pay", charge(checkout.input))
+
+
+async def buy(url, saga_id="order-1", *, name="amends-embedded", **settings):
+    async with amends.embedded(url, services=[cards], name=name, settings=QUICK | settings) as client:
+        await (await client.start(checkout, Order(), saga_id=saga_id)).wait(BOUND)
+
+
+class Hosted:
+    """A database whose users are not superusers. `shop` and `other` may create schemas; `anon` may not."""
+
+    def __init__(self, url):
+        self._url = url
+
+    def run(self, statements):
+        return sql(self._url, statements.format(database=self._url.rpartition("/")[2]))
+
+    def url(self, role="shop", path=""):
+        return self._url.replace("postgres@", f"{role}@") + (path and f"?options={quote(f'-csearch_path={path}')}")
+
+    def ledgers(self):
+        return [name for (name,) in self.run("SELECT schemaname FROM pg_tables WHERE tablename = 'saga' ORDER BY 1")]
+
+
+@pytest.fixture
+def hosted(postgres_database):
+    database = Hosted(postgres_database)
+    database.run("""
+        CREATE ROLE shop LOGIN; CREATE ROLE other LOGIN; CREATE ROLE anon LOGIN;
+        CREATE SCHEMA extensions; CREATE SCHEMA tenant;
+        GRANT CREATE ON DATABASE {database} TO shop, other;
+        GRANT ALL ON SCHEMA public, extensions, tenant TO shop, other;
+        ALTER DEFAULT PRIVILEGES FOR ROLE shop IN SCHEMA public GRANT ALL ON TABLES TO anon
+    """)
+    yield database
+    database.run("".join(f"DROP OWNED BY {role} CASCADE; DROP ROLE {role};" for role in ("shop", "other", "anon")))
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_changed_search_path_keeps_the_ledger(hosted, is_older):
+    await buy(hosted.url())
+    for change in (
+        'ALTER DATABASE {database} SET search_path = "$user", public, extensions',
+        "CREATE SCHEMA AUTHORIZATION shop",
+        "ALTER ROLE shop SET search_path = extensions, public",
+    ):
+        hosted.run(change)
+        if is_older:
+            hosted.run("UPDATE amends_ledger.node SET login = NULL")
+        await asyncio.to_thread(bootstrap.migrate, hosted.url())
+        await buy(hosted.url(), name="renamed")
+    await buy(hosted.url(path="public,extensions"))
+    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger"])
+
+
+async def test_ledger_is_found_after_its_schema_leaves_the_path(hosted):
+    hosted.run("ALTER ROLE shop SET search_path = tenant")
+    await buy(hosted.url())
+    hosted.run("ALTER ROLE shop RESET search_path")
+    await buy(hosted.url())
+    with pytest.raises(EmbeddedError, match="in tenant is meant: set AMENDS_LEDGER_SCHEMA"):
+        await amends.embedded(hosted.url(), services=[mail], name="mail").__aenter__()
+    assert (calls, hosted.ledgers()) == (["default"], ["tenant"])
+
+
+async def test_search_paths_keep_copies_of_one_application_apart(hosted):
+    hosted.run("GRANT shop TO other; ALTER ROLE other SET search_path = extensions")
+    for url in [hosted.url(path="tenant,public"), hosted.url(), hosted.url("other")] * 2:
+        await buy(url)
+    for _ in range(2):
+        await buy(hosted.url(path="public,missing"), name="billing")
+    await buy(hosted.url(path="public"))
+    assert hosted.ledgers() == ["amends_ledger", "amends_ledger_billing", "extensions", "public", "tenant"]
+    assert len(calls) == 5
+
+
+@pytest.mark.parametrize("migrates_first", [False, True])
+async def test_new_ledger_is_hidden_from_the_api_role_of_supabase(hosted, migrates_first):
+    hosted.run(f"ALTER ROLE shop SET search_path = {SUPABASE_PATH}; ALTER ROLE shop SET statement_timeout = '8s'")
+    hosted.run("CREATE PUBLICATION everything FOR ALL TABLES")
+    if migrates_first:
+        await asyncio.to_thread(bootstrap.migrate, hosted.url())
+    await buy(hosted.url(), name="shop")
+    assert (calls, hosted.ledgers()) == (["shop"], ["amends_ledger"])
+    assert hosted.run("SELECT * FROM information_schema.table_privileges WHERE grantee = 'anon'") == []
+
+
+async def test_each_refusal_names_its_remedy(hosted):
+    async def refused(remedy, **settings):
+        with pytest.raises(EmbeddedError, match=remedy):
+            await buy(hosted.url("anon"), **settings)
+
+    hosted.run(f"ALTER DATABASE {{database}} SET search_path = {SUPABASE_PATH}")
+    await refused('GRANT CREATE ON DATABASE.*CREATE SCHEMA "amends_ledger"')
+    await refused('CREATE ON SCHEMA "public"', ledger_schema="public")
+    await buy(hosted.url())
+    hosted.run("""
+        ALTER ROLE anon NOLOGIN CONNECTION LIMIT 0; REVOKE CONNECT ON DATABASE {database} FROM PUBLIC;
+        ALTER TABLE amends_ledger.amends_version ENABLE ROW LEVEL SECURITY
+    """)
+    for remedy, statement in {
+        "ALTER ROLE ... LOGIN": "ALTER ROLE anon LOGIN",
+        "raise CONNECTION LIMIT": "ALTER ROLE anon CONNECTION LIMIT 20",
+        "GRANT CONNECT": "GRANT CONNECT ON DATABASE {database} TO anon",
+        "USAGE on amends_ledger": "GRANT USAGE ON SCHEMA amends_ledger TO anon",
+        "DISABLE ROW LEVEL": "ALTER TABLE amends_ledger.amends_version DISABLE ROW LEVEL SECURITY",
+        "ON ALL TABLES": "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA amends_ledger TO anon;"
+        "GRANT USAGE ON ALL SEQUENCES IN SCHEMA amends_ledger TO anon",
+    }.items():
+        await refused(remedy)
+        hosted.run(statement)
+    await buy(hosted.url("anon"), "order-2")
+    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger"])
+    hosted.run("UPDATE amends_ledger.amends_version SET version_num = '0021'")
+    await refused("as the role that owns the tables")
+
+
+@pytest.mark.parametrize("database", ["url", "postgres_database"])
+async def test_stored_name_survives_a_rename_and_a_move(request, database, sockets):
+    url = request.getfixturevalue(database)
+    await buy(url, name="shop")
+    await buy(url, "order-2", name="store")
+    with pytest.raises(EmbeddedError, match=r"stores the name 'shop'.*unset AMENDS_LEDGER_NAME"):
+        await buy(url, ledger_name="default")
+    async with separate_coordinator(url) as address:
+        server = ParticipantServer("store", coordinator=address)
+        server.add(cards)
+        async with server, SagaClient(address) as client:
+            await server.announced()
+            await client.run(checkout, Order())
+    assert calls == ["shop"] * 3
+    address = f"unix:{sockets}/reader"
+    async with serve_read_only(bootstrap.Settings.load(ledger_url=url), address), SagaClient(address) as client:
+        (pay,) = (await client.get("order-1")).intents
+    assert pay.idempotency_key_uuid == str(key_uuid("shop", pay.idempotency_key))
+
+
+async def test_renamed_application_undoes_earlier_steps(url):
+    async with amends.embedded(url, services=SERVICES, name="shop") as client:
+        await client.start(approve, Order(), saga_id="old")
+        await eventually(lambda: calls, what="the first step")
+    async with amends.embedded(url, services=SERVICES, name="store") as client:
+        await client.signal("old", "approval", Order("declined"))
+        assert isinstance(await client.handle(approve, "old").wait(BOUND), Compensated)
+    assert calls == ["reserve old", "release old"]
+
+
+async def test_setting_takes_precedence_and_a_used_ledger_takes_no_name(url, monkeypatch):
+    monkeypatch.setenv("AMENDS_LEDGER_NAME", "staging")
+    await buy(url, name="shop")
+    monkeypatch.delenv("AMENDS_LEDGER_NAME")
+    await buy(url, "order-2", name="shop")
+    assert calls == ["staging", "default"]
