@@ -240,14 +240,16 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
     trailers = _by_key(error.trailing_metadata())
     details = raw if isinstance(raw := trailers.get(headers.STATUS_DETAILS), bytes) else b""
     reason, metadata = error_info(details, lambda text: redact(text, secret))
+    outcome = classify(code, trailers, parses=False)
     return AttemptResult(
-        outcome=classify(code, trailers, parses=False),
+        outcome=outcome,
         status_code=code,
         message=clean_text(message),
         reason=reason,
         metadata=metadata,
         sealed=trailers.get(headers.SEALED) == "1",
         retry_delay_us=_retry_delay_us(details),
+        full_limit=str(trailers.get(headers.FULL, "")) if outcome is Outcome.NOT_SENT else "",
     )
 
 

@@ -7,8 +7,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from zlib import crc32
 
+from amends._shared import headers
 from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, send
-from amends_coordinator.calls.capacity import Capacity, Slot, WithdrawnError
+from amends_coordinator.calls.capacity import Capacity, Line, Slot, WithdrawnError
 from amends_coordinator.calls.channels import Channels
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.answer import CHECKED_SUFFIX, AttemptResult
@@ -68,6 +69,7 @@ class GrpcParticipants:
         )
         self._round_robin: Counter[tuple[str, str]] = Counter()
         self._capacity = capacity or Capacity()
+        self._may_queue: set[IdempotencyKey] = set()  # the calls under way that were not withdrawn
 
     async def call(self, request: CallRequest) -> AttemptResult:
         """See `ports.participants.Participants.call`."""
@@ -77,27 +79,58 @@ class GrpcParticipants:
         instances = self._instances(service, request)
         if not instances:
             return _not_served(service, request.participant)
-        latest_time = request.deadline_time
-        slot = None if self._capacity.has_queue(instances[0].participant) else self._take_slot(instances)
-        if slot is None:
-            if (self._channels.ready_now(instances) or await self._channels.ready(instances)) is None:
-                return await self._not_reached(service, instances)
-            queued_time = self._clock.now()
-            try:
-                slot = await self._wait_for_slot(request, service, instances[0].participant)
-            except _ServiceRemovedError:
-                return _not_served(service, request.participant)
-            except WithdrawnError:
-                return _not_sent(
-                    "a rollback, a hold or a node shutdown began while the call waited for a slot", reason=FULL
-                )
-            if slot is None:
-                reached = self._channels.ready_now(instances) is not None
-                return _full(instances) if reached else await self._not_reached(service, instances)
-            latest_time = _extended_deadline(request, max(0, self._clock.now() - queued_time))
+        self._may_queue.add(request.key)
+        try:
+            return await self._call_in_turn(request, service, instances)
+        except _ServiceRemovedError:
+            return _not_served(service, request.participant)
+        except WithdrawnError:
+            return _not_sent(
+                "a rollback, a hold or a node shutdown began while the call waited for a slot", reason=FULL
+            )
+        finally:
+            self._may_queue.discard(request.key)
+
+    async def _call_in_turn(
+        self, request: CallRequest, service: str, instances: Sequence[InstanceRow]
+    ) -> AttemptResult:
+        """Send the attempt when it has a slot. It queues again if the instance turns it away."""
+        slot = None if self._capacity.has_queue(request.participant) else self._take_slot(instances, request.method)
+        if slot is None and (self._channels.ready_now(instances) or await self._channels.ready(instances)) is None:
+            return await self._not_reached(service, instances)
+        began_time = self._clock.now()
+        if slot is not None and not (answer := await self._send(request, slot, service, instances)).full_limit:
+            return answer
+        while True:
+            slot = await self._wait_for_slot(request, service, self._clock.now() - began_time)
+            queued_us = max(0, self._clock.now() - began_time)
+            if slot is not None:
+                answer = await self._send(_postponed(request, queued_us), slot, service, instances)
+                if not answer.full_limit:
+                    return replace(answer, queued_us=queued_us)
+            if slot is None or not request.queue_time_left_us(queued_us, self._clock.now()):
+                break
+        if self._channels.ready_now(instances) is None:
+            return await self._not_reached(service, instances)
+        return replace(self._full(request, instances), queued_us=queued_us)
+
+    def _full(self, request: CallRequest, instances: Sequence[InstanceRow]) -> AttemptResult:
+        """Name the limit for which a call has waited in vain."""
+        text = f"participant {request.participant} is full: no slot became free in time"
+        for instance in instances:
+            if (reply := self._capacity.backpressure.last_reply(instance.address, request.method)) is not None:
+                answer = _not_sent(f"{text} ({reply.message}); start more instances or raise the limit", reason=FULL)
+                return replace(answer, retry_delay_us=reply.retry_delay_us)
+        capacity = sum(instance.capacity for instance in instances)
+        return _not_sent(f"{text} (capacity {capacity}); start more instances or raise the capacity", reason=FULL)
+
+    async def _send(
+        self, request: CallRequest, slot: Slot, service: str, instances: Sequence[InstanceRow]
+    ) -> AttemptResult:
+        """Send the attempt and release its slot."""
         slot.connection.call_count += 1
         try:
-            timeout_us = min(request.timeout_us, latest_time - self._clock.now())
+            timeout_us = min(request.timeout_us, request.deadline_time - self._clock.now())
             if timeout_us < MIN_TIMEOUT_US:
                 return _not_sent("the deadline passed before the call could be sent")
             may_stream = self._call_streams and _may_stream(request, slot.instance, instances)
@@ -113,15 +146,19 @@ class GrpcParticipants:
                 instance_id=slot.instance.instance_id,
                 instances=_short_ids(receivers),
             )
+            if answer.full_limit:
+                pause_s = self._capacity.backpressure.turned_away(slot.instance.address, request.method, answer)
+                self._capacity.probe_later(request.participant, pause_s)
         finally:
             slot.connection.call_count -= 1
-            self._capacity.release(slot.instance)
+            self._capacity.release(slot.instance, request.method)
         if answer.exception and self._on_exception is not None:
             self._on_exception(request, answer.exception)
         return _received_by(receivers, answer)
 
     def withdraw(self, key: IdempotencyKey) -> None:
         """See `ports.participants.Participants.withdraw`."""
+        self._may_queue.discard(key)
         self._capacity.withdraw(key)
 
     def loads(self) -> list[tuple[str, int, int]]:
@@ -172,43 +209,39 @@ class GrpcParticipants:
         cause = await self._channels.tls_error(instances) or "is the process running?"
         return _not_sent(f"no connection to {where} for {service}; {cause}")
 
-    def _take_slot(self, instances: Sequence[InstanceRow]) -> Slot | None:
+    def _take_slot(self, instances: Sequence[InstanceRow], method: str) -> Slot | None:
         """Take a slot at the first ready instance with free capacity, if any."""
         for instance in instances:
-            if self._capacity.has_room(instance):
+            if self._capacity.has_room(instance) and self._capacity.backpressure.has_room(instance.address, method):
                 connection = self._channels.ready_to(instance)
                 if connection is not None:
-                    self._capacity.acquire(instance)
+                    self._capacity.acquire(instance, method)
                     return Slot(instance, connection)
         return None
 
-    async def _wait_for_slot(self, request: CallRequest, service: str, participant: str) -> Slot | None:
-        """Queue for a slot for at most one attempt's timeout. Return None on timeout.
+    async def _wait_for_slot(self, request: CallRequest, service: str, queued_us: int) -> Slot | None:
+        """Queue for a slot. Return None on timeout.
 
         Raises:
             _ServiceRemovedError: the participant stopped serving the service. The call must not block the queue.
             WithdrawnError: the call was withdrawn.
         """
-        bound_us = (
-            request.timeout_us
-            if request.max_queue_wait_us is None
-            else min(request.timeout_us, request.max_queue_wait_us)
-        )
-        if request.saga_deadline_time is not None:
-            bound_us = min(bound_us, request.saga_deadline_time - self._clock.now())
+        if request.key not in self._may_queue:
+            raise WithdrawnError
 
         def find() -> Slot | None:
             instances = self._instances(service, request)
             if not instances:
                 raise _ServiceRemovedError
-            return self._take_slot(instances)
+            return self._take_slot(instances, request.method)
 
         return await self._capacity.wait(
-            participant,
+            request.participant,
             find,
             key=request.key,
-            urgent=request.direction is not Direction.ACTION,
-            timeout_s=max(0.0, bound_us / 1e6),
+            line=Line(request.direction is Direction.ACTION, request.method),
+            timeout_s=request.queue_time_left_us(queued_us, self._clock.now()) / 1e6,
+            since=request.step_time,
         )
 
 
@@ -247,17 +280,11 @@ def _not_served(service: str, participant: str) -> AttemptResult:
     return _not_sent(f"participant {participant} doesn't serve {service}; start it (see `amends participant list`)")
 
 
-def _full(instances: Sequence[InstanceRow]) -> AttemptResult:
-    capacity = sum(instance.capacity for instance in instances)
-    name = instances[0].participant
-    return _not_sent(
-        f"participant {name} is full: no slot became free in time (capacity {capacity}); "
-        "start more instances or raise the capacity",
-        reason=FULL,
+def _postponed(request: CallRequest, queued_us: int) -> CallRequest:
+    """Add a call's time in the queue to the ages of its keys, and to its deadline up to the saga's."""
+    deadline = Instant(request.deadline_time + queued_us)
+    metadata = tuple(
+        (name, str(int(value) + queued_us // 1_000) if name in (headers.KEY_AGE, headers.ACTION_KEY_AGE) else value)
+        for name, value in request.metadata
     )
-
-
-def _extended_deadline(request: CallRequest, waited_us: int) -> Instant:
-    """Extend a call's deadline by its time in the queue, up to the saga's deadline."""
-    deadline = Instant(request.deadline_time + waited_us)
-    return deadline if request.saga_deadline_time is None else min(deadline, request.saga_deadline_time)
+    return request._replace(deadline_time=min(deadline, request.saga_deadline_time or deadline), metadata=metadata)

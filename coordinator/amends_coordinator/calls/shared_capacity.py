@@ -110,7 +110,7 @@ class SharedCapacity(Capacity):
         """Shrink a share if it must, and return the limit to aim for and the claim to publish."""
         capacity, in_flight = share.instance.capacity, self.in_flight(share.instance)
         queue = self._queues.get(share.instance.participant)
-        queued = 0 if queue is None else len(queue.urgent) + len(queue.others)
+        queued = 0 if queue is None else queue.call_count
         wanted = min(capacity, max(share.peak, in_flight + queued))
         if share.peak:
             share.used_s, share.peak = self._clock.elapsed_s(), 0

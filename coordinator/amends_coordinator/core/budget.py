@@ -1,7 +1,7 @@
 """Retry backoff and budgets.
 
 A budget limits time, refusals and optionally attempts. Each attempt is charged its duration plus the backoff after it.
-Unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12). The
+Queues, unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12). The
 exception is a participant that keeps asking to try later after a rollback has begun: see `guards.try_later_is_charged`.
 
 Unsent time is counted apart. It never parks a call or rolls a saga back, but it limits how long a call can keep other
@@ -56,7 +56,11 @@ def charge(
     delay = backoff_us(retry, max(intent.attempt, 1), at.fraction)
     if answer.retry_delay_us is not None:
         delay = max(delay, min(answer.retry_delay_us, retry.maximum_delay_us))
-    cost_us = 0 if at.interrupted else max(0, at.now - intent.attempt_start_time) + delay
+    if answer.outcome is Outcome.NOT_SENT and not answer.status_code:
+        delay = max(min(delay, retry.initial_delay_us), delay - answer.queued_us)  # the queue has served as a backoff
+        cost_us = 0 if at.interrupted else max(0, at.now - intent.attempt_start_time) + delay
+    else:
+        cost_us = 0 if at.interrupted else sent_us(intent, answer, at) + delay
     queued_us = at.queued_us if at.silent_us is None else min(at.queued_us, at.silent_us)
     unsent_us = intent.unsent_us + (0 if at.interrupted else queued_us)
     if guards.try_later_is_charged(state, answer):
@@ -79,6 +83,11 @@ def charge(
     return Charge(
         refusals, spent_us, unsent_us, delay, spent=spent or 0 < retry.maximum_attempts <= attempts, attempts=attempts
     )
+
+
+def sent_us(intent: Intent, answer: AttemptResult, at: EventContext) -> int:
+    """Return the duration of an attempt without its wait for a slot."""
+    return max(0, at.now - intent.attempt_start_time - answer.queued_us)
 
 
 def stalled(intent: Intent, retry: RetryPlan) -> bool:

@@ -13,7 +13,7 @@ from msgspec import structs
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.barrier import is_beyond_barrier, record_instances
-from amends_coordinator.core.budget import Charge, backoff_us, charge, stalled
+from amends_coordinator.core.budget import Charge, backoff_us, charge, sent_us, stalled
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan, UnreadableResponseError
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT, Failure, Intent
@@ -59,7 +59,7 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: AttemptR
     if answer.outcome is Outcome.SUCCEEDED:
         aborts = answer.abort_reason is not None and guards.soft_abort_applies(draft.plan, step)
         if isinstance(step.form, PollPlan) and not aborts and not step.form.is_done(answer.response or b""):
-            return _poll_again(draft, step, step.form, intent)
+            return _poll_again(draft, step, step.form, intent, answer)
         return _action_succeeded(draft, step, intent, answer)
     if answer.outcome is Outcome.UNKNOWN and step.lookup is not None:
         intent = draft.put(intent, attempts=record_instances(step, intent, answer.instances).attempts)
@@ -121,9 +121,9 @@ def _park_or_fail(draft: Draft, step: StepPlan, action: Intent, reason: DeadLett
         draft.park(action, reason)
 
 
-def _poll_again(draft: Draft, step: StepPlan, poll: PollPlan, action: Intent) -> Failure | None:
+def _poll_again(draft: Draft, step: StepPlan, poll: PollPlan, action: Intent, answer: AttemptResult) -> Failure | None:
     """Charge an unfinished poll to the action's budget. The last poll is made when the budget ends."""
-    spent_us = action.spent_us + (0 if draft.at.interrupted else max(0, draft.at.now - action.attempt_start_time))
+    spent_us = action.spent_us + (0 if draft.at.interrupted else sent_us(action, answer, draft.at))
     delay_us = min(poll.interval_us, step.action.retry.total_timeout_us - spent_us)
     action = draft.put(action, refusals=0, spent_attempts=0, unsent_us=0, unsettled=False, last_error="", last_code="")
     if delay_us <= 0:

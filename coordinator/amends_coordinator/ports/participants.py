@@ -29,7 +29,7 @@ class CallRequest(NamedTuple):
         step_time: When the action's first attempt was announced.
         action_key: Set for a compensation or lookup.
         action_participant: For a compensation, the participant that ran the action, or "" if unknown.
-        max_queue_wait_us: Limits the wait for a slot, if other work goes on without the call after that time.
+        max_queue_wait_us: The longest wait for a slot. None means `timeout_us`.
         parses: Checks that bytes parse as the method's response type.
         code_versions: The versions of the participant's code that can serve the call. None means all.
     """
@@ -66,13 +66,18 @@ def capable_instances(instances: Sequence[InstanceRow], code_versions: frozenset
     excluded = {each.address for each in instances if each.code_version not in code_versions}
     return [each for each in instances if each.address not in excluded] if excluded else instances
 
+    def queue_time_left_us(self, queued_us: int, now: Instant) -> int:
+        """Return how much longer the call may wait for a slot."""
+        left_us = (self.timeout_us if self.max_queue_wait_us is None else self.max_queue_wait_us) - queued_us
+        return max(0, left_us if self.saga_deadline_time is None else min(left_us, self.saga_deadline_time - now))
+
 
 class Participants(Protocol):
     """Calls participants. Every adapter guarantees:
 
     * Participant and network failures are returned as an `AttemptResult`, never raised.
     * `NOT_SENT` means that no channel received the request, or that the participant reported not starting it.
-    * Calls beyond an instance's capacity queue for at most their timeout and are then `NOT_SENT`.
+    * Calls beyond an instance's capacity or limits queue for at most `max_queue_wait_us`, and are then `NOT_SENT`.
     * A `SUCCEEDED` response parses as the method's response type.
     * Cancelling the awaiting task cancels the RPC.
     """

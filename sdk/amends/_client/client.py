@@ -24,6 +24,7 @@ from amends._client.handle import (
     SagaName,
     Signal,
     abort_saga,
+    actions_of,
     deadline_after,
     signal_saga,
     wait_for_outcome,
@@ -40,6 +41,7 @@ from amends._definition.options import check_duration, check_identifier, check_i
 from amends._definition.payloads import message_class
 from amends._definition.saga import CompensationFailurePolicy, Saga
 from amends._definition.steps import Step
+from amends._shared.saga_waits import saga_wait
 from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError
 from amends.keys import new_saga_id
 from amends.results import Committed, Compensated, CompensationFailed
@@ -206,7 +208,7 @@ class SagaClient:
             request.wait_timeout.seconds = START_WAIT_S
         else:
             request.wait_timeout.FromTimedelta(timeout)
-        with transport.notices.waiting_for(request.saga_id):
+        with saga_wait(actions_of(saga)), transport.notices.waiting_for(request.saga_id):
             current = await self._start(saga, request, deadline_s)
             if current.state not in OUTCOMES:
                 current = await wait_for_outcome(transport, request.saga_id, deadline_s, timeout)

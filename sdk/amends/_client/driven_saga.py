@@ -39,6 +39,7 @@ from amends._client.step_requests import (
 from amends._client.transport import PROBE_WAIT_S
 from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall
 from amends._shared.formats import cut
+from amends._shared.saga_waits import saga_wait
 from amends.errors import (
     DefinitionError,
     PastPointOfNoReturnError,
@@ -141,6 +142,7 @@ class DrivenSaga(SagaReferences, ABC):
         given: Any = either(compensation=compensation, undo=undo)
         execute = self._requests.execute(name, method, request, given, lookup, options)
         with (
+            saga_wait([method.method.full_name]),
             session.transport.notices.waiting_for(self.saga_id),
             self._claims.requesting(name, may_outlive=not options.get("read_only")),
         ):
@@ -280,7 +282,7 @@ class DrivenSaga(SagaReferences, ABC):
         self._session.stop_heartbeat()
         transport, timeout = self._session.transport, self._wait_timeout
         if saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
-            with transport.notices.waiting_for(self.saga_id):
+            with saga_wait(), transport.notices.waiting_for(self.saga_id):
                 saga = await wait_for_outcome(transport, self.saga_id, deadline_after(timeout), timeout)
         self.outcome = outcome_of(saga)
         return self.outcome

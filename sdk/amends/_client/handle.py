@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from datetime import timedelta
 from types import NoneType
@@ -23,6 +23,7 @@ from amends._definition.payloads import from_message, message_class, to_message
 from amends._definition.steps import Step
 from amends._shared.formats import enum_word
 from amends._shared.payloads.marks import attach, table_in_any
+from amends._shared.saga_waits import saga_wait
 from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import (
@@ -86,7 +87,7 @@ class SagaHandle(Generic[Out]):
             UnreadableAnswerError: The output does not have this saga's output type.
         """
         deadline_s, transport = deadline_after(timeout), self._connection()
-        with transport.notices.waiting_for(self.saga_id):
+        with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
             return self.end(await wait_for_outcome(transport, self.saga_id, deadline_s, timeout))
 
     async def result(self, timeout: timedelta | None = None) -> Out:
@@ -130,7 +131,7 @@ class SagaHandle(Generic[Out]):
             raise errors.DefinitionError("step_response needs a step or its name")
         declared: type[object] = response or self._response_class(step)
         deadline_s, transport = deadline_after(timeout), self._connection()
-        with transport.notices.waiting_for(self.saga_id):
+        with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
             found = await _wait(
                 transport, build_request(WaitSagaRequest, saga_id=self.saga_id, step=name), deadline_s, timeout
             )
@@ -207,6 +208,12 @@ def _response_of(found: WaitSagaResponse, declared: type[Res]) -> Res:
     raise errors.NoStepResponseError(
         saga.saga_id, action.step, state, "retention has removed it" if saga.purged else why
     )
+
+
+def actions_of(saga: Saga[Any, Any] | SagaName | str) -> Iterator[str]:
+    """Yield the methods of a saga's actions, unless it is known only by name."""
+    if not isinstance(saga, SagaName | str):
+        yield from (step.action.call.method.full_name for step in saga.steps if step.has_action)
 
 
 def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:

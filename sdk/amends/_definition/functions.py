@@ -5,11 +5,12 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import cached_property
+from functools import cached_property, partial
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from amends._definition.descriptors import descriptor_of, descriptor_set
+from amends._definition.limits import Limit, declared_limits
 from amends._definition.methods import Call, Method
 from amends._definition.options import Guarantee, check_duration, check_type
 from amends._definition.payloads import message_class
@@ -32,6 +33,13 @@ Res = TypeVar("Res")
 Returned = TypeVar("Returned", bound=Awaitable[None] | None)
 
 
+class _StepDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[[Req], Coroutine[Any, Any, Res]]) -> FunctionStep[Req, Res]: ...
+    @overload
+    def __call__(self, function: Callable[[Req], Res]) -> FunctionStep[Req, Res]: ...
+
+
 class Service:
     """A gRPC service made of Python functions. It needs no proto file.
 
@@ -51,6 +59,9 @@ class Service:
         guarantee: How the functions deduplicate calls. Default: `Guarantee.KEY`.
         timeout: The default deadline of one attempt of each function. Default: 5 s.
         idempotency_window: How long the functions remember a key. Default: forever.
+        concurrency: The most calls of its functions that run at once in one process. Further calls wait, which costs
+            them no timeout or budget. Default: unlimited.
+        rate: The most calls of its functions that start per second in one process, evenly spaced. Default: unlimited.
     """
 
     def __init__(
@@ -60,12 +71,15 @@ class Service:
         guarantee: Guarantee | None = None,
         timeout: timedelta | None = None,
         idempotency_window: timedelta | None = None,
+        concurrency: int | None = None,
+        rate: float | None = None,
     ) -> None:
         if not re.fullmatch(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+", str(name), re.ASCII):
             raise DefinitionError(f'invalid service name {name!r}: write "package.Service", such as "travel.Hotels"')
         check_type(f"{name}: guarantee", guarantee, Guarantee)
         self.name, self.guarantee = name, guarantee
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
+        self._limits = declared_limits(name, concurrency, rate)
         self._rpcs: set[str] = set()
         self._options = annotations_pb2.StepOptions()
         if guarantee is not None:
@@ -79,18 +93,36 @@ class Service:
         return f"<service {self.name}>"
 
     @overload
-    def step(self, function: Callable[[Req], Coroutine[Any, Any, Res]]) -> FunctionStep[Req, Res]: ...
+    def step(
+        self,
+        function: Callable[[Req], Coroutine[Any, Any, Res]],
+        *,
+        concurrency: int | None = None,
+        rate: float | None = None,
+    ) -> FunctionStep[Req, Res]: ...
     @overload
-    def step(self, function: Callable[[Req], Res]) -> FunctionStep[Req, Res]: ...
-    def step(self, function: Callable[[Any], Any]) -> FunctionStep[Any, Any]:
+    def step(
+        self, function: Callable[[Req], Res], *, concurrency: int | None = None, rate: float | None = None
+    ) -> FunctionStep[Req, Res]: ...
+    @overload
+    def step(self, *, concurrency: int | None = None, rate: float | None = None) -> _StepDecorator: ...
+    def step(
+        self, function: Callable[[Any], Any] | None = None, *, concurrency: int | None = None, rate: float | None = None
+    ) -> Any:
         """Declare a sync or async function as a step. `book_room` becomes the method `BookRoom`.
 
         The function takes a dataclass, a Pydantic model or a protobuf message, and returns one or None.
 
+        `@service.step(concurrency=4, rate=5)` limits the step together with its compensation and lookup. The options
+        are those of `Service`, whose own limits apply too.
+
         Raises:
             DefinitionError: An annotation is missing or unsupported, or the name is taken.
         """
+        if function is None:
+            return partial(self.step, concurrency=concurrency, rate=rate)
         step = FunctionStep[Any, Any](self, function, self._reserve)
+        step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
         self.steps += (step,)
         return step
 
@@ -145,6 +177,7 @@ class FunctionStep(Generic[Req, Res]):
         self.response: type[Res] = response
         self.compensation_function: Callable[[Req, Res | None], object] | None = None
         self.lookup_function: Callable[[Req], object] | None = None
+        self.limits: tuple[Limit, ...] = ()
         # All three names derive from the action, so renaming the other two functions breaks no running saga.
         self.rpc = camel_case(self.name)
         self.compensation_rpc, self.lookup_rpc = f"Compensate{self.rpc}", f"Lookup{self.rpc}"

@@ -77,6 +77,17 @@ def try_later(refusal: TryLater) -> Refusal:
     return status(grpc.StatusCode.UNAVAILABLE, refusal.message, ((headers.EXECUTED, "no"),), info)
 
 
+def full(limit: str, delay_s: float, *, participant: str) -> Refusal:
+    """Turn a call away until `limit` has room. The code is not UNAVAILABLE, for which a proxy may eject the host."""
+    info = error_details_pb2.RetryInfo()
+    info.retry_delay.FromTimedelta(timedelta(seconds=min(delay_s, MAX_RETRY_DELAY.total_seconds())))
+    text, trailers = (
+        f"{participant} has reached its limit for {limit}",
+        ((headers.EXECUTED, "no"), (headers.FULL, limit)),
+    )
+    return status(grpc.StatusCode.RESOURCE_EXHAUSTED, text, trailers, info if delay_s else None)
+
+
 def aborted(text: str) -> Refusal:
     """Report an unknown outcome: this call changed nothing, but another call with its key may have."""
     return status(grpc.StatusCode.ABORTED, text)

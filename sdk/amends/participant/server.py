@@ -39,6 +39,9 @@ CLEAN_UP_S = 1.0
 SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # A port in use must be an error, not a silent second listener.
     ("grpc.max_receive_message_length", 256 << 20),  # The largest request that a coordinator can build.
+    # gRPC cancels calls once 1,000 wait for the event loop, and the coordinator could not know that they never ran.
+    ("grpc.server.max_pending_requests", 1 << 20),
+    ("grpc.server.max_pending_requests_hard_limit", 1 << 20),
     *METADATA_OPTIONS,
 )
 
@@ -83,8 +86,8 @@ class ParticipantServer:
         capacity: The most concurrent steps; 0 means unlimited. A coordinator sends no more. If several coordinators
             exceed it together, the excess calls are refused as with `TryLater`.
         stop_grace_s: Seconds that running calls get to finish at shutdown.
-        threads: The size of the thread pool for sync (`def`) handlers, which must be unary. Further calls queue in
-            order. A thread cannot be cancelled, so give blocking calls a timeout from
+        threads: The size of the thread pool for sync (`def`) handlers, which must be unary. Further steps wait at
+            the coordinator. A thread cannot be cancelled, so give blocking calls a timeout from
             `current_step().time_remaining()`; a stuck handler keeps the process from exiting.
         interceptors: Your interceptors, outermost first. They see messages and health checks, and see a rejection as an
             abort. `current_step()` is not available in them. Their exceptions are reported like a handler's.
@@ -230,7 +233,9 @@ class ParticipantServer:
     async def _start(self) -> _Running:
         in_flight, health = CallsInFlight(), Health(self._services)
         details = self._exception_details
-        calls = StepCalls(self._name, capacity=self._capacity, in_flight=in_flight, exception_details=details)
+        calls = StepCalls(
+            self._name, capacity=self._capacity, in_flight=in_flight, threads=self._threads, exception_details=details
+        )
         threads = HandlerThreads(self._threads)
         masking = ErrorMaskingInterceptor(self._name, exception_details=details)
         interceptors = (masking, *self._interceptors) if self._interceptors else ()

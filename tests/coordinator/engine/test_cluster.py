@@ -9,6 +9,7 @@ from functools import wraps
 import pytest
 
 from amends.testing import run
+from amends_coordinator.calls.capacity import Line
 from amends_coordinator.calls.shared_capacity import SharedCapacity, divide
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
 from amends_coordinator.engine.cluster.clock import LedgerClock
@@ -265,12 +266,12 @@ async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):
 
     async def call(node):
         def find():
-            return (node.acquire(instance) or True) if node.has_room(instance) else None
+            return (node.acquire(instance, "m") or True) if node.has_room(instance) else None
 
-        assert await node.wait("p", find, key="", urgent=False, timeout_s=600)
+        assert await node.wait("p", find, key="", line=Line(True, "m"), timeout_s=600)
         loads.append((node, sum(each.in_flight(instance) for each in nodes)))
         await asyncio.sleep(jitter.random())
-        node.release(instance)
+        node.release(instance, "m")
 
     await asyncio.gather(*(call(node) for node in nodes for _ in range(60)))
     assert max(load for _, load in loads) == capacity

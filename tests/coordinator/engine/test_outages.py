@@ -13,6 +13,7 @@ from amends.testing import Rehearsal, run
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.engine.execution.quotas import PROBE_LIMIT
+from amends_coordinator.engine.execution.requests import QUEUE_LIMIT_US
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.coordinator.engine.test_cluster import ACTOR, clock, in_cluster
@@ -321,5 +322,5 @@ async def test_best_effort_call_queues_for_a_slot_only_while_its_budget_lasts(cl
     await start(node, best_effort("before the pivot"))
     await node.end("s0")
     limits_us = [call.max_queue_wait_us for call in node.participants.calls]
-    assert (limits_us[0], limits_us[1], limits_us[-1]) == (None, BUDGET_S * 10**6, None)
+    assert (limits_us[0], limits_us[1], limits_us[-1]) == (QUEUE_LIMIT_US, BUDGET_S * 10**6, QUEUE_LIMIT_US)
     assert limits_us[1] > limits_us[2] > limits_us[3]

@@ -274,7 +274,7 @@ async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
                 return answer
 
 
-async def test_call_cancelled_while_queued_never_runs() -> None:
+async def test_call_without_a_free_thread_is_turned_away() -> None:
     """S5."""
     began, goes_on, ran = threading.Event(), threading.Event(), list[str]()
 
@@ -296,7 +296,7 @@ async def test_call_cancelled_while_queued_never_runs() -> None:
         goes_on.set()
         assert (await first).code is OK
         assert (await reserve(channel, as_step("order-3"), sku="next")).code is OK
-    assert never_begun.code is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert (never_begun.trailers["amends-executed"], never_begun.trailers["amends-full"]) == ("no", "threads")
     assert ran == ["first", "next"]
 
 

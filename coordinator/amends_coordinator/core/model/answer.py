@@ -43,6 +43,8 @@ class AttemptResult:
         instances: Short ids of the instances that may have received the call. Empty for a static participant.
         row_withheld: An older barrier may have run this compensation without the action's stored response.
         exception: The handler's exception, which a participant describes only to `amends dev`. It is never stored.
+        full_limit: The limit, such as "threads", for which the participant turned the call away.
+        queued_us: How long the attempt waited for a slot.
     """
 
     outcome: Outcome
@@ -59,6 +61,8 @@ class AttemptResult:
     instances: tuple[str, ...] = field(default=(), compare=False)
     row_withheld: bool = field(default=False, compare=False)
     exception: str = field(default="", compare=False, repr=False)
+    full_limit: str = field(default="", compare=False)
+    queued_us: int = field(default=0, compare=False)
 
 
 def classify(status_code: str, trailers: Mapping[str, str | bytes], *, parses: bool) -> Outcome:

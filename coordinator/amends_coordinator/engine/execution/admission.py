@@ -43,14 +43,14 @@ _STOPPING = "this node is stopping; the saga's next owner makes the call"
 class Admission:
     """The gate in front of one loaded saga's calls. A call that is not admitted ends as not sent."""
 
-    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "memory_reservations", "reservation")
+    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "may_queue", "memory_reservations", "reservation")
 
     def __init__(self, stored: StoredSaga, context: DriverContext, reservation: QuotaReservation) -> None:
         self._context = context
         self._saga_id = stored.saga.id
         self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
         self.reservation = reservation
-        self.draining = False
+        self.draining, self.may_queue = False, True
         self.memory_reservations: dict[CallKey, Route] = {}
         """The route of each call that counts in `ResponseLimiter`."""
 
@@ -80,10 +80,11 @@ class Admission:
         self._context.responses.withdraw(name := idempotency_key(self._saga_id, *key))
         self._context.participants.withdraw(name)
 
-    def drain(self, calls: Iterable[CallKey]) -> None:
-        """In a cluster, leave unsent calls to the next owner. Cancelled later, their outcome would be unknown."""
+    def drain(self, calls: Iterable[CallKey], *, is_urgent: bool) -> None:
+        """Leave queued calls to the next owner, in a cluster at once. Cancelled later, they would count as unknown."""
         self.draining = True
-        if self._context.ledger.shared:
+        if is_urgent or self._context.ledger.shared:
+            self.may_queue = False
             for key in calls:
                 self.withdraw(key)
 

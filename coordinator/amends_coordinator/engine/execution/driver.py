@@ -162,9 +162,9 @@ class Driver:
         finally:
             await self._shut_down()
 
-    def drain(self) -> None:
+    def drain(self, *, is_urgent: bool = False) -> None:
         """Return from `run` as soon as no call is in flight, because the node is stopping."""
-        self._admission.drain(self._calls)
+        self._admission.drain(self._calls, is_urgent=is_urgent)
         self.exit_if_idle()
 
     def withdraw_held_calls(self) -> None:
@@ -434,6 +434,7 @@ class Driver:
             request, mismatch = admission.route(request, intent, self._definition.for_saga(self._saga), name)
             answer = held or denied or mismatch or admission.refusal(name)
             if answer is None:
+                request = request if admission.may_queue else request._replace(max_queue_wait_us=0)
                 answer = await context.participants.call(request)
                 self._reservation.record_answer(name, answer)
                 admission.record_response(call.key, intent.method, answer.response)

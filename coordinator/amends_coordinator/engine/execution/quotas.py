@@ -261,7 +261,7 @@ class ClaimSlots:
 
 def _got_reply(answer: AttemptResult) -> bool:
     if answer.outcome is Outcome.NOT_SENT:
-        return bool(answer.status_code)
+        return bool(answer.status_code or answer.retry_delay_us)  # a rate ends by itself, but full threads may be hung
     return answer.outcome is not Outcome.UNKNOWN or answer.status_code not in NO_ANSWER_CODES
 
 

@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.memory.size_limits import SizeLimits
     from amends_coordinator.engine.settings import EngineSettings
 
+QUEUE_LIMIT_US = 60_000_000
+"""A call that waits longer for a slot ends as not sent, which shows the reason and lets its saga leave memory."""
+
 
 def decide_and_bind(
     saga: Saga, event: Event, definition: CompiledDefinition, directory: Directory, *, limits: SizeLimits
@@ -206,12 +209,32 @@ def call_request(
         traceparent=traceparent,
         tracestate=saga.tracestate,
         baggage=saga.baggage,
-        metadata=saga.metadata + marks + _key_ages(intent, action, now),
+        metadata=saga.metadata + marks + _key_ages(intent, action, now) + _unknown_attempts(intent),
         parses=definition.parser(step, direction),
         saga_deadline_time=saga_deadline,
         barrier=barrier_terms(plan, intent, action, barrier_added=barrier_added),
-        max_queue_wait_us=max_queue_wait_us(saga, intent),
+        max_queue_wait_us=_queue_limit_us(saga, intent, timeout_us, now),
     )
+
+
+def _queue_limit_us(saga: Saga, intent: Intent, timeout_us: int, now: Instant) -> int:
+    """Return how long an attempt may wait for a slot."""
+    step = saga.plan.by_name[intent.step]
+    limit_us = QUEUE_LIMIT_US if step.settle_delay_us is None else timeout_us  # see `guards.settled_time`
+    if intent.unsettled and not intent.key_forced and (window_us := step.call(intent.direction).idempotency_window_us):
+        limit_us = min(limit_us, intent.created_time + window_us - now)
+    others_wait_us = max_queue_wait_us(saga, intent)
+    return limit_us if others_wait_us is None else min(limit_us, others_wait_us)
+
+
+def _unknown_attempts(intent: Intent) -> Metadata:
+    """List the attempts that may have run. 0 stands for any that the ledger no longer has."""
+    if not intent.unsettled:
+        return ()
+    numbers = [each.number for each in intent.attempts[:-1] if each.outcome in (Outcome.UNKNOWN, None)]
+    if intent.attempts_left_out or any(each.restored for each in intent.attempts):
+        numbers.append(0)
+    return ((headers.UNKNOWN_ATTEMPTS, " ".join(map(str, numbers))),)
 
 
 def _key_ages(intent: Intent, action: Intent, now: Instant) -> Metadata:

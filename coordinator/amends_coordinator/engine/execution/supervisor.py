@@ -228,11 +228,11 @@ class Supervisor:
         for restart in self._restarts.values():
             restart.cancel()
         self._restarts.clear()
-        for driver in self._in_memory.values():
-            driver.drain()
-        tasks = tuple(self._tasks.values())
-        if tasks:
-            await asyncio.wait(tasks, timeout=grace_s)
+        for is_urgent in (False, True):  # A call that leaves its queue in the second half might not end in time.
+            for driver in self._in_memory.values():
+                driver.drain(is_urgent=is_urgent)
+            if tasks := tuple(self._tasks.values()):
+                await asyncio.wait(tasks, timeout=grace_s / 2)
         tasks = tuple(self._tasks.values())
         for task in tasks:
             task.cancel()

@@ -85,11 +85,16 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
     def __init__(
         self, participant: str, *, capacity: int = 0, threads: int = 16, exception_details: bool | None = None
     ) -> None:
+        threads = arguments.integer("threads", threads, 1)
         self._in_flight = CallsInFlight()
         self._calls = StepCalls(
-            participant, capacity=capacity, in_flight=self._in_flight, exception_details=exception_details
+            participant,
+            capacity=capacity,
+            in_flight=self._in_flight,
+            threads=threads,
+            exception_details=exception_details,
         )
-        self._threads = HandlerThreads(arguments.integer("threads", threads, 1))
+        self._threads = HandlerThreads(threads)
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails

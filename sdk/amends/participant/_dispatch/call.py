@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import DecodeError, Message
 
+from amends._definition.limits import Limit
 from amends._shared import headers
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop
@@ -33,6 +34,13 @@ class ServedMethod:
     sync: bool
     request: type[Message]
     response: type[Message]
+    limits: tuple[Limit, ...] = ()
+
+
+def with_limits(behaviour: Callable[[Any, Any], Any], limits: tuple[Limit, ...]) -> Callable[[Any, Any], Any]:
+    """Attach limits to one of our own handlers. On an application's server, an interceptor sees nothing else."""
+    vars(behaviour)["amends_limits"] = limits
+    return behaviour
 
 
 def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedMethod:
@@ -45,6 +53,7 @@ def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedM
         sync=not inspect.iscoroutinefunction(inspect.unwrap(behaviour)),
         request=request,
         response=response,
+        limits=getattr(behaviour, "__dict__", {}).get("amends_limits", ()),
     )
 
 

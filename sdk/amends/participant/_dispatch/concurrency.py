@@ -8,6 +8,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Executor, Future
+from functools import partial
 from typing import Any, TypeVar
 
 from amends._shared.threads import ThreadPool
@@ -188,10 +189,13 @@ class HandlerThreads:
     """A thread pool that keeps sync handlers off the event loop. Use it from one loop.
 
     A thread cannot be cancelled. A cancelled call stays in flight and holds its key until the handler returns.
+    No call queues here. The `Limiter` admits more than `count` only while handlers wait for sagas, and each such call
+    gets a thread of its own.
     """
 
     def __init__(self, count: int, *, pool_class: Callable[..., Executor] = ThreadPool) -> None:
-        self._pool = pool_class(count, thread_name_prefix="amends-handler")
+        self._new_pool = partial(pool_class, thread_name_prefix="amends-handler")
+        self._pool, self._free_count = self._new_pool(count), count
         self._is_closed = False
 
     async def run(self, work: Coroutine[Any, Any, T], *, abandoned: Callable[[], None]) -> T:
@@ -204,12 +208,14 @@ class HandlerThreads:
         Raises:
             CancelledError: the caller was cancelled. By then `work` has finished or will never start.
         """
+        pool = self._pool if self._free_count > 0 or self._is_closed else self._new_pool(1)
         try:
-            submitted = self._pool.submit(contextvars.copy_context().run, self._run_in_thread, work)
+            submitted = pool.submit(contextvars.copy_context().run, self._run_in_thread, work, pool)
         except RuntimeError:  # closed
             work.close()
             raise
         ended = asyncio.wrap_future(submitted)
+        self._free_count -= pool is self._pool
         try:
             return await asyncio.shield(ended)
         except asyncio.CancelledError:
@@ -221,6 +227,11 @@ class HandlerThreads:
             if not ended.cancelled():
                 ended.exception()  # avoids "exception was never retrieved"
             raise
+        finally:
+            if pool is self._pool:
+                self._free_count += 1
+            else:
+                pool.shutdown(wait=False)
 
     def close(self) -> None:
         """Drop queued work and accept no more. Running handlers continue."""
@@ -228,12 +239,12 @@ class HandlerThreads:
         self._pool.shutdown(wait=False, cancel_futures=True)
         django_connections.close_idle()
 
-    def _run_in_thread(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run_in_thread(self, work: Coroutine[Any, Any, T], pool: Executor) -> T:
         try:
             return run_sync(work)
         finally:
-            if self._is_closed:  # This thread ends now, and `close` could not reach its connections.
-                django_connections.close_idle()
+            if self._is_closed or pool is not self._pool:  # This thread ends now.
+                django_connections.close_own()
 
 
 def run_sync(work: Coroutine[Any, Any, T]) -> T:

@@ -86,6 +86,14 @@ async def around_async_call() -> AsyncGenerator[None]:
         _queue(lambda: _recycle_shared(own_calls=0))
 
 
+def close_own() -> None:
+    """Close the connections of a handler's thread that is about to end."""
+    if is_configured():
+        with _lock:
+            _idle.difference_update(own := _own_connections())
+        _for_each(own, lambda each: each.close())
+
+
 def close_idle() -> None:
     """Close the connections that sync handlers have left open. A thread that serves again reconnects."""
     if _idle:  # Django refuses to close a connection on an event loop.

@@ -17,7 +17,7 @@ import grpc
 
 from amends.participant import _wire as wire
 from amends.participant._dispatch.exception_reports import ExceptionReporter
-from amends.participant._dispatch.step_calls import PROPAGATED, log
+from amends.participant._dispatch.step_calls import PROPAGATED
 from amends.participant.errors import Rejected, TryLater, WiringFault, refusal_in
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def _refusal(raised: BaseException, method: str, reporter: ExceptionReporter) ->
         case WiringFault() as fault:
             return wire.status(fault.code, fault.message)
         case error:
-            log.error("a stream or an interceptor of %s raised %s", method, type(error).__name__, exc_info=error)
+            reporter.log(f"a stream or an interceptor of {method}", error)
             return reporter.report(f"a stream or an interceptor of {method}", error)
 
 

@@ -8,6 +8,7 @@ it on.
 from __future__ import annotations
 
 import os
+import time
 import traceback
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +23,9 @@ from amends.participant._dispatch.tracing import server_span
 MESSAGE_LIMIT_BYTES = 500
 FRAME_LIMIT_BYTES = 300
 FRAME_COUNT = 3
+TRACEBACK_INTERVAL_S = 3_600.0
+"""A traceback is logged again after this long, because the log may have been rotated."""
+_SDK = f"{Path(__file__).parents[2]}{os.sep}"
 
 DEV_INSTANCES: dict[str, str] = {}
 """By instance id, the participants of this process that are registered with a local `amends dev`."""
@@ -35,6 +39,19 @@ class ExceptionReporter:
             arguments.check_type("exception_details", details, bool)
         self.participant = participant
         self._details = wants_exception_details() if details is None else details
+        self._logged: set[int] = set()
+        self._forget_s = 0.0
+
+    def log(self, source: str, error: BaseException, suffix: str = "") -> None:
+        """Log an exception. One that repeats a logged traceback gets a single line, with its own message."""
+        if (now_s := time.monotonic()) > self._forget_s:
+            self._logged, self._forget_s = set(), now_s + TRACEBACK_INTERVAL_S
+        name, origin = type(error).__name__, hash((source, *_origin(error)))
+        if origin in self._logged:
+            wire.log.error("%s raised %s again%s: %.500r", source, name, suffix, exception_message(error))
+        else:
+            self._logged.add(origin)
+            wire.log.error("%s raised %s%s", source, name, suffix, exc_info=error)
 
     def record(self, error: BaseException) -> None:
         """Add the exception to the call's server span, if there is one."""
@@ -50,12 +67,17 @@ class ExceptionReporter:
         return replace(refusal, trailers=((headers.EXCEPTION, _summary(error)),))
 
 
+def _origin(error: BaseException) -> tuple[object, ...]:
+    """Return an exception's type and the places in its printed traceback, without messages, which often hold ids."""
+    lines = "".join(traceback.format_exception(error)).splitlines()
+    return type(error), *(each for each in lines if each.lstrip(" |").startswith('File "') and _SDK not in each)
+
+
 def _summary(error: BaseException) -> bytes:
     """Describe the exception and its innermost frames, preferring those of the application."""
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
-    sdk = f"{Path(__file__).parents[2]}{os.sep}"
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(sdk)]
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(_SDK)]
     own = [frame for frame in frames if "site-packages" not in frame.filename] or frames
     headline = " ".join(f"{type(error).__name__}: {exception_message(error)}".split()).removesuffix(":")
     places = (f"at {frame.filename}:{frame.lineno} in {frame.name}" for frame in reversed(own[-FRAME_COUNT:]))

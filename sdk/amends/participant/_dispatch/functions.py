@@ -32,9 +32,10 @@ from amends._shared.payloads.marks import (
     with_accepted_request,
 )
 from amends.errors import UnreadablePayloadError, WrongMessageError
+from amends.participant._dispatch.call import with_limits
 from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
-from amends.participant.context import Direction, StepKind, current_step
-from amends.participant.errors import NotInStep, Rejected
+from amends.participant.context import Direction, StepKind, current_step_or_none
+from amends.participant.errors import Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
 
     from amends._definition.functions import Service
     from amends.participant._dispatch.handler_contexts import HandlerContext
-    from amends.participant.context import StepContext
 
     Behaviour = Callable[[Any, Any], Any]
 
@@ -59,7 +59,7 @@ def service_handler(service: Service) -> grpc.GenericRpcHandler:
     methods = service.descriptor.methods_by_name
     handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
         rpc: grpc.unary_unary_rpc_method_handler(
-            behaviour,
+            with_limits(behaviour, step.limits),
             request_deserializer=GetMessageClass(methods[rpc].input_type).FromString,
             response_serializer=GetMessageClass(methods[rpc].output_type).SerializeToString,
         )
@@ -103,7 +103,7 @@ class _Calls:
         self._relies_on_row = cache(partial(relies_on_row, step))
 
     def action(self, message: Message) -> _Invocation:
-        step = _current_step()  # Any step can serve as the compensation or lookup of another.
+        step = current_step_or_none()  # Any step can serve as the compensation or lookup of another.
         is_action = step is None or step.direction is Direction.ACTION
         if step is not None and is_action and step.kind in {StepKind.COMPENSATABLE, StepKind.PIVOT}:
             step.state.needs_row = self._relies_on_row
@@ -136,7 +136,7 @@ class _Calls:
 
     def _request(self, message: Message, reading: Reading) -> tuple[object, bytes | None]:
         """Return the request, and its bytes if validation has added anything to the message."""
-        step = _current_step()
+        step = current_step_or_none()
         if step is None or self._codec is None or not self._codec.validates:
             return _decode(self._step.request, message, reading), None
         received = message.SerializeToString(deterministic=True)
@@ -237,15 +237,8 @@ def _no_response(_result: object) -> Message:
     return Empty()
 
 
-def _current_step() -> StepContext | None:
-    try:
-        return current_step()
-    except NotInStep:
-        return None
-
-
 def _with_marks(message: Message) -> Message:
-    step = _current_step()
+    step = current_step_or_none()
     if step is not None and not step.state.marks_attached and (header := step.header(headers.MARKS)):
         attach(message, table_in_header(header))
     return message

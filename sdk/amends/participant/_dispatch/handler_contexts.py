@@ -25,11 +25,23 @@ if TYPE_CHECKING:
 class BufferedContext(grpc.ServicerContext, abc.ABC):
     """Buffers the status and trailers, and delegates the rest to thread-safe methods of gRPC's context."""
 
+    may_stop_early = False
+    """Whether the handler can know that its call has ended. It may then return anything, since nobody listens."""
+
     def __init__(self, context: AioContext | grpc.ServicerContext) -> None:
         self._context = context
         self._code: grpc.StatusCode | None = None
         self._details = ""
         self._trailers: Metadata = ()
+
+    @abc.abstractmethod
+    def has_ended(self) -> bool:
+        """Return whether the call was cancelled or has passed its deadline."""
+
+    def is_active(self) -> bool:
+        has_ended = self.has_ended()
+        self.may_stop_early |= has_ended
+        return not has_ended
 
     def abort(self, code: grpc.StatusCode, details: str) -> NoReturn:
         """Fail the call with this status, even if the handler catches the exception."""
@@ -103,8 +115,8 @@ class ContextInThread(BufferedContext):
         self._active = True
         self._callbacks: list[Callable[[], None]] = []
 
-    def is_active(self) -> bool:
-        return self._active
+    def has_ended(self) -> bool:
+        return not self._active
 
     def cancel(self) -> bool:
         self._code = grpc.StatusCode.CANCELLED
@@ -112,6 +124,7 @@ class ContextInThread(BufferedContext):
 
     def add_callback(self, callback: Callable[[], None]) -> bool:
         """Register a non-blocking callback for the end of the call. Return False if it has already ended."""
+        self.may_stop_early = True
         self._callbacks.append(callback)
         return self._active
 
@@ -137,13 +150,14 @@ class SyncServerContext(BufferedContext):
         super().__init__(context)
         self._sync = context
 
-    def is_active(self) -> bool:
-        return self._sync.is_active()
+    def has_ended(self) -> bool:
+        return not self._sync.is_active()
 
     def cancel(self) -> bool:
         return self._sync.cancel()
 
     def add_callback(self, callback: Callable[[], None]) -> bool:
+        self.may_stop_early = True
         return self._sync.add_callback(callback)
 
     def send_initial_metadata(self, initial_metadata: Any) -> None:

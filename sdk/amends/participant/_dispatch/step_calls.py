@@ -2,7 +2,8 @@
 
 1. The metadata identifies the step. An ordinary call has no step but is otherwise treated alike.
 2. The handler does not run if the participant is full (as `TryLater`), the metadata or request is malformed
-   (`UNIMPLEMENTED`), or the key was used for another request (`ABORTED`). A duplicate waits for the running call.
+   (`UNIMPLEMENTED`), or the key was used for another request (`ABORTED`). A duplicate waits for the running call, and
+   may take its result (see `late_results`). A call without a thread or beyond a limit is turned away (see `limiter`).
 3. The handler runs with the current step and trace context set. Only the first five endings prove an outcome:
 
    * It returns its response: OK, with `amends-abort-bin` if it called `abort_saga`.
@@ -25,6 +26,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Coroutine
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -32,6 +34,7 @@ import grpc
 
 from amends._inference.database_writes import EarlierAttempts
 from amends._shared.headers import REPLAY
+from amends._shared.saga_waits import around_saga_wait
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch import django_connections
@@ -43,6 +46,9 @@ from amends.participant._dispatch.concurrency import (
     run_to_completion,
 )
 from amends.participant._dispatch.exception_reports import ExceptionReporter
+from amends.participant._dispatch.handler_contexts import BufferedContext
+from amends.participant._dispatch.late_results import LateResults
+from amends.participant._dispatch.limiter import Limiter, LimitReachedError
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
@@ -73,15 +79,26 @@ class MalformedStepError(Exception):
 
 
 class StepCalls:
-    """Runs the calls of one participant, at most `capacity` steps at a time (0 means unlimited)."""
+    """Runs the calls of one participant, at most `capacity` steps at a time (0 means unlimited).
+
+    `threads` is the size of the pool for sync handlers, or None on a sync server.
+    """
 
     def __init__(
-        self, participant: str, *, capacity: int, in_flight: CallsInFlight, exception_details: bool | None = None
+        self,
+        participant: str,
+        *,
+        capacity: int,
+        in_flight: CallsInFlight,
+        threads: int | None = None,
+        exception_details: bool | None = None,
     ) -> None:
         arguments.check_type("participant", participant, str)
         self.participant, self._capacity = participant, arguments.integer("capacity", capacity)
         self.exceptions = ExceptionReporter(participant, details=exception_details)
         self._in_flight, self._keys = in_flight, KeyMemory()
+        self._limiter, self._late_results = Limiter(threads), LateResults()
+        self._slow_methods: set[str] = set()
         self._guarded_methods: set[str] = set()
         self._earlier_attempts = EarlierAttempts()
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
@@ -92,12 +109,13 @@ class StepCalls:
         try:
             step = self._step(call)
             if step is None:
-                return await call.executor.run(self._invoke(call, None))
+                return await self._run_within_limits(call, None)
             while (other := self._keys.begin(step, call.method.name, call.request.sent)) is not None:
+                if call.method.sync:
+                    self._late_results.join(step)
                 await call.executor.wait(other, step)
             try:
-                traced = step.traceparent or step.baggage or server_span()
-                verdict = await call.executor.run(self._traced(call, step) if traced else self._invoke(call, step))
+                verdict = await self._run_once(call, step)
             finally:
                 self._keys.end(step)
                 if step.state.guard is not None:
@@ -107,6 +125,8 @@ class StepCalls:
             return verdict
         except TryLater as later:
             return wire.try_later(later)
+        except LimitReachedError as reached:
+            return wire.full(reached.name, reached.delay_s, participant=self.participant)
         except MalformedStepError as error:
             log.warning("a call of %s was refused: %s", call.method.name, error)
             return wire.status(grpc.StatusCode.UNIMPLEMENTED, str(error))
@@ -137,6 +157,57 @@ class StepCalls:
             step.state.served = ServedCall(self.participant, call.method.name, call.request.sent, call.method.sync)
         return step
 
+    async def _run_once(self, call: Call, step: StepContext) -> Verdict:
+        if call.method.sync and (late := self._late_results.take(step)) is not None:
+            self._late_results.keep(step, late, is_lost=False)  # This reply may be too late as well.
+            return late
+        return await self._run_within_limits(call, step)
+
+    async def _run_within_limits(self, call: Call, step: StepContext | None) -> Verdict:
+        if not (call.method.sync or call.method.limits):
+            return await self._run_timed(call, step)
+        permit = await self._limiter.acquire(call.method, step)
+        token = around_saga_wait.set(partial(self._limiter.saga_wait, permit))
+        try:
+            return await call.executor.run(self._run_timed(call, step))
+        finally:
+            self._limiter.release(permit)
+            around_saga_wait.reset(token)
+
+    async def _run_timed(self, call: Call, step: StepContext | None) -> Verdict:
+        """Run the handler in its span, and deal with a timeout that is too short for it."""
+        if step is None:
+            return await self._invoke(call, None)
+        context, timeout_s = call.executor.context, step.time_remaining() or 0.0
+        try:
+            traced = step.traceparent or step.baggage or server_span()
+            verdict = await (self._traced(call, step) if traced else self._invoke(call, step))
+        finally:
+            left_s = step.time_remaining() or 0.0
+            if left_s < timeout_s / 50:  # The coordinator cancels a call just before our clock's deadline.
+                self._warn_of_timeout(call, step, timeout_s)
+        if isinstance(context, BufferedContext) and (context.has_ended() or left_s < timeout_s / 2):
+            self._keep_for_retry(step, verdict, context)
+        return verdict
+
+    def _keep_for_retry(self, step: StepContext, verdict: Verdict, context: BufferedContext) -> None:
+        if step.state.guard is not None or context.may_stop_early:  # A barrier stores the result itself.
+            return
+        if isinstance(verdict, wire.Refusal):
+            verdict = replace(verdict, trailers=(*context.trailing_metadata(), *verdict.trailers))
+        self._late_results.keep(step, verdict, is_lost=context.has_ended())
+
+    def _warn_of_timeout(self, call: Call, step: StepContext, timeout_s: float) -> None:
+        if call.method.name not in self._slow_methods:
+            self._slow_methods.add(call.method.name)
+            log.warning(
+                "the handler of %s used up its timeout of %g s%s. If it needs longer, set timeout= on its Service or "
+                "its step in the saga. If it waits for a pool, set concurrency=. This is logged once",
+                call.method.name,
+                float(f"{timeout_s:.2g}"),
+                _log_suffix(step),
+            )
+
     async def _traced(self, call: Call, step: StepContext) -> Verdict:
         with StepSpan(call.method.name, step) as span:
             verdict = await self._invoke(call, step)
@@ -159,7 +230,7 @@ class StepCalls:
         except BaseException as error:  # libraries also raise BaseException subclasses
             if _must_propagate(error, call):
                 raise
-            log.exception("the handler of %s raised %s%s", call.method.name, type(error).__name__, _log_suffix(step))
+            self.exceptions.log(f"the handler of {call.method.name}", error, _log_suffix(step))
             return self.exceptions.report(f"the handler of {call.method.name}", error)
 
     async def _run_recorded(self, call: Call, step: StepContext | None) -> Verdict:

@@ -1,0 +1,82 @@
+"""Holds calls back from an instance that has turned one away, because its threads or a declared limit are full.
+
+The instance enforces the limit and names it in its reply. This node only avoids sending calls in vain. It keeps as many
+calls of that limit's methods in flight as the instance had accepted, so a call that ends makes room for the next. After
+a pause it probes with one more call, and it doubles the extra calls for as long as none is turned away.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass
+
+from amends_coordinator.core.model.answer import AttemptResult
+
+PAUSE_S = 0.05
+MAX_PAUSE_S = 1.0
+"""Limits the pause that an instance asks for. Another replica behind its address may have room."""
+DOUBLING_S = 0.25
+"""Longer than the SDK lets a call wait before it turns it away."""
+MAX_DOUBLINGS = 10
+"""After these, the limit is forgotten."""
+
+
+def pause_after(reply: AttemptResult) -> float:
+    """Return the seconds from a reply that turned a call away until the next probe."""
+    return min(reply.retry_delay_us / 1e6, MAX_PAUSE_S) if reply.retry_delay_us else PAUSE_S
+
+
+@dataclass(slots=True)
+class Window:
+    """One full limit: the methods known to share it, their calls that fit, and the loop time of the next probe."""
+
+    reply: AttemptResult
+    methods: set[str]
+    size: int = 0
+    probe_s: float = 0.0
+
+
+class Backpressure:
+    """The calls in flight and the full limits at each address. Use it on one event loop."""
+
+    def __init__(self) -> None:
+        self._in_flight: Counter[tuple[str, str]] = Counter()
+        self._windows: dict[str, dict[str, Window]] = {}
+
+    def count(self, address: str, method: str, change: int) -> None:
+        self._in_flight[address, method] += change
+        if not self._in_flight[address, method]:
+            del self._in_flight[address, method]
+
+    def turned_away(self, address: str, method: str, reply: AttemptResult) -> float:
+        """Record the reply to a call that is still counted. Return the seconds until the next probe."""
+        window = self._windows.setdefault(address, {}).setdefault(reply.full_limit, Window(reply, set()))
+        window.reply = reply
+        window.methods.add(method)
+        pause_s = pause_after(reply)
+        window.size, window.probe_s = self._load(address, window) - 1, asyncio.get_running_loop().time() + pause_s
+        return pause_s
+
+    def last_reply(self, address: str, method: str) -> AttemptResult | None:
+        """Return a reply that explains why calls of a method are held back."""
+        return next((each.reply for each in self._windows.get(address, {}).values() if method in each.methods), None)
+
+    def has_room(self, address: str, method: str) -> bool:
+        if (windows := self._windows.get(address)) is None:
+            return True
+        now_s = asyncio.get_running_loop().time()
+        for limit, window in tuple(windows.items()):
+            doublings = int((now_s - window.probe_s) // DOUBLING_S)
+            if doublings > MAX_DOUBLINGS:
+                del windows[limit]
+            elif method in window.methods:
+                probes = 0 if doublings < 0 else 1 << doublings
+                if self._load(address, window) >= window.size + probes:
+                    return False
+        if not windows:
+            del self._windows[address]
+        return True
+
+    def _load(self, address: str, window: Window) -> int:
+        return sum(self._in_flight[address, method] for method in window.methods)

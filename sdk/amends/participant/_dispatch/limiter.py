@@ -1,0 +1,205 @@
+"""Starts a handler only when a thread is free and its declared `concurrency` and `rate` allow it.
+
+A call's deadline runs while it waits here, so a step waits only briefly. It is then turned away with the name of the
+full limit. The coordinator queues it, and later sends the same attempt with a whole timeout. The process enforces its
+own limits, so they hold with several coordinators, behind a load balancer, and while a handler outlives its deadline.
+
+A handler that waits for a saga stops counting against the threads, because that saga's steps may need them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections import OrderedDict
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from itertools import count
+from typing import TYPE_CHECKING
+
+from amends._definition.limits import Limit
+from amends.errors import UnsupportedRuntimeError
+from amends.participant.context import Direction
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable
+
+    from amends.participant._dispatch.call import ServedMethod
+    from amends.participant.context import StepContext
+
+MAX_WAIT_S, MAX_WAIT_FRACTION = 0.1, 0.02
+"""A step waits for at most this time and this part of its timeout. The wait spares quick handlers a round trip."""
+RATE_MARGIN = 1.02
+"""Calls start a little further apart than their rate demands, because requests reach an API unevenly."""
+TIMER_LAG_S = 0.005
+"""A start that is late by this much does not delay the next one. Otherwise a high rate would never be reached."""
+MANY_SAGA_WAITS, CROWDED_RATE = 32, 4.0
+"""While this many handlers of one method wait for sagas, further ones start slowly, so that those sagas catch up. A
+fixed limit would deadlock a step that its own saga calls again."""
+MAX_SAGA_WAITS = 1_000
+"""Each of them keeps a thread."""
+
+
+class LimitReachedError(Exception):
+    """The handler cannot start now. A rate allows the next call after `delay_s`, which is 0 for other limits."""
+
+    def __init__(self, name: str, delay_s: float) -> None:
+        super().__init__(name)
+        self.name, self.delay_s = name, delay_s
+
+
+@dataclass(eq=False, slots=True)
+class _Usage:
+    """The use of one limit. `running` includes the `saga_waits`, which only the limits on threads count."""
+
+    limit: Limit
+    running: int = 0
+    saga_waits: int = 0
+    next_start_s: float = -math.inf
+
+    @property
+    def is_full(self) -> bool:
+        return self.running - self.saga_waits >= self.limit.concurrency
+
+
+@dataclass(eq=False, slots=True)
+class Permit:
+    """One call's place in its limits. `threads` has the pool's usage and the method's part of it, or nothing."""
+
+    declared: tuple[_Usage, ...]
+    threads: tuple[_Usage, ...]
+    rank: tuple[bool, int]
+    loop: asyncio.AbstractEventLoop | None
+    is_held: bool = False
+    saga_waits: int = 0
+
+    @property
+    def usages(self) -> tuple[_Usage, ...]:
+        return self.declared + self.threads
+
+
+class Limiter:
+    """The limits of one server. `threads` is None for a sync server, which has its own pool and no event loop."""
+
+    def __init__(self, threads: int | None) -> None:
+        self._pool = None if threads is None else _Usage(Limit("threads", concurrency=threads))
+        self._lock = threading.Lock()
+        self._usages: dict[Limit, _Usage] = {}
+        self._queues: dict[tuple[bool, str], OrderedDict[Permit, asyncio.Future[None]]] = {}
+        self._arrivals = count()
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def acquire(self, method: ServedMethod, step: StepContext | None) -> Permit:
+        """Return a permit to `release`, or raise `LimitReachedError`. Compensations and lookups go first."""
+        loop = None if self._pool is None else asyncio.get_running_loop()
+        threads = (self._pool, self._usage(Limit(f"threads of {method.name}"))) if self._pool and method.sync else ()
+        is_action = step is None or step.direction is Direction.ACTION
+        permit = Permit(tuple(map(self._usage, method.limits)), threads, (is_action, next(self._arrivals)), loop)
+        if loop is not None and (self._queues or self._take(permit) is not None):
+            remaining_s = None if step is None else step.time_remaining()
+            wait_s = None if remaining_s is None else min(MAX_WAIT_S, remaining_s * MAX_WAIT_FRACTION)
+            await self._wait(permit, (is_action, method.name), wait_s)
+        if not permit.is_held and (reached := self._take(permit)) is not None:
+            raise LimitReachedError(reached.limit.name, max(0.0, reached.next_start_s - _now_s(permit)))
+        return permit
+
+    def release(self, permit: Permit) -> None:
+        with self._lock:
+            permit.is_held = False
+            for usage in permit.usages:
+                usage.running -= 1
+            for usage in permit.threads if permit.saga_waits else ():  # a task that the handler left behind
+                usage.saga_waits -= 1
+        self._serve()
+
+    @contextmanager
+    def saga_wait(self, permit: Permit, methods: Iterable[str]) -> Generator[None]:
+        """Let another handler run while this one waits for a saga. Any thread may call this."""
+        if permit.is_held:
+            _refuse_endless_wait(permit, methods)
+        self._count_saga_wait(permit, 1)
+        if permit.loop is not None:
+            with suppress(RuntimeError):  # The server has stopped.
+                permit.loop.call_soon_threadsafe(self._serve)
+        try:
+            yield
+        finally:
+            self._count_saga_wait(permit, -1)
+
+    def _count_saga_wait(self, permit: Permit, change: int) -> None:
+        """Count a handler once, however many sagas it waits for."""
+        with self._lock:
+            before, permit.saga_waits = permit.saga_waits, permit.saga_waits + change
+            for usage in permit.threads if permit.is_held else ():
+                usage.saga_waits += bool(permit.saga_waits) - bool(before)
+
+    def _usage(self, limit: Limit) -> _Usage:
+        return self._usages.get(limit) or self._usages.setdefault(limit, _Usage(limit))
+
+    def _take(self, permit: Permit) -> _Usage | None:
+        """Count the call in all its limits, or return one that it has reached."""
+        now_s = _now_s(permit)
+        with self._lock:
+            for usage in permit.usages:
+                if usage.is_full or usage.next_start_s > now_s + 1e-6:  # a timer may fire that early
+                    return usage
+            for usage in permit.usages:
+                is_crowded = usage.saga_waits >= MANY_SAGA_WAITS and usage is not self._pool
+                interval_s = RATE_MARGIN / (CROWDED_RATE if is_crowded else usage.limit.rate)
+                usage.next_start_s = max(usage.next_start_s, now_s - TIMER_LAG_S) + interval_s
+                usage.running += 1
+            permit.is_held = True
+        return None
+
+    async def _wait(self, permit: Permit, key: tuple[bool, str], timeout_s: float | None) -> None:
+        queue = self._queues.setdefault(key, OrderedDict())
+        started = queue[permit] = asyncio.get_running_loop().create_future()
+        self._serve()
+        try:
+            await asyncio.wait([started], timeout=timeout_s)
+        except asyncio.CancelledError:
+            if permit.is_held:
+                self.release(permit)
+            raise
+        finally:
+            queue.pop(permit, None)
+            if not queue and self._queues.get(key) is queue:
+                del self._queues[key]
+
+    def _serve(self) -> None:
+        """Start the waiting calls that fit, in order. Each method has its own queue, so a full one blocks no other."""
+        queues, wake_s = [each for each in self._queues.values() if each], math.inf
+        while queues:
+            queues.sort(key=lambda each: next(iter(each)).rank)
+            permit = next(iter(queues[0]))
+            if (reached := self._take(permit)) is None:
+                queues[0].pop(permit).set_result(None)
+            elif not reached.is_full:
+                wake_s = min(wake_s, reached.next_start_s)
+            if reached is not None or not queues[0]:
+                del queues[0]
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if wake_s == math.inf else asyncio.get_running_loop().call_at(wake_s, self._serve)
+
+
+def _now_s(permit: Permit) -> float:
+    return time.monotonic() if permit.loop is None else permit.loop.time()  # a rehearsal's loop has virtual time
+
+
+def _refuse_endless_wait(permit: Permit, methods: Iterable[str]) -> None:
+    """Refuse a wait that could deadlock. It is refused without load too, so that the first test finds it."""
+    held = {each.limit.name for each in permit.declared if each.limit.concurrency < math.inf}
+    for method in methods if held else ():
+        if shared := held & {method, method.partition("/")[0]}:
+            raise UnsupportedRuntimeError(
+                f"this step cannot wait for a saga that calls {method}: both count against the concurrency= of "
+                f"{min(shared)}, so the waiting steps could take every slot. Limit only steps that do not wait"
+            )
+    if permit.threads and permit.threads[0].saga_waits >= MAX_SAGA_WAITS:
+        raise UnsupportedRuntimeError(
+            f"{MAX_SAGA_WAITS} `def` steps already wait for sagas, and each keeps a thread. Start the saga without "
+            "waiting, or declare concurrency= on the step"
+        )

@@ -1,0 +1,272 @@
+"""Load makes sagas slower, never wrong: queues for threads, declared limits, slow steps and steps that run sagas."""
+
+import asyncio
+import threading
+import time
+from collections import Counter
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import count
+
+import pytest
+
+import amends
+from amends import Committed, Compensated, ParticipantServer, Rejected, Saga, Service, SyncSagaClient, current_step
+from amends.errors import DefinitionError, UnsupportedRuntimeError
+from tests.support.scenarios.coordinator import in_process_coordinator, ledger_file
+from tests.support.waiting import eventually
+
+BOUND_S = 60
+NUMBERS = count()
+
+
+@dataclass
+class Job:
+    number: int
+
+
+def new_service(**options):
+    return Service(f"busy.Desk{next(NUMBERS)}", **options)
+
+
+def saga_of(*steps, pivot):
+    saga = Saga(pivot.name, input=Job)
+    for step in steps:
+        saga.step(step.name, step(saga.input))
+    saga.pivot(pivot.name, pivot(saga.input))
+    return saga
+
+
+def work(seconds):
+    threading.Event().wait(seconds)
+
+
+async def burst(client, saga, size):
+    """Run sagas at once, and count the types of their outcomes."""
+    return Counter(map(type, await asyncio.gather(*(client.run(saga, Job(number)) for number in range(size)))))
+
+
+@pytest.fixture(params=["server", pytest.param("embedded", marks=pytest.mark.slow)])
+def serving(request, tmp_path):
+    @asynccontextmanager
+    async def with_server(service, threads):
+        async with in_process_coordinator(tmp_path) as node:
+            server = ParticipantServer("desk", coordinator=node.address, threads=threads)
+            server.add(service)
+            async with server:
+                await server.announced()
+                yield node.client
+
+    def embedded(service, threads):
+        return amends.embedded(ledger_file(tmp_path / "ledger.db"), services=[service], threads=threads)
+
+    return with_server if request.param == "server" else embedded
+
+
+@pytest.mark.slow
+async def test_wait_for_a_thread_uses_no_timeout(serving):
+    """S12: the queue is longer than the timeout."""
+    service, attempts = new_service(timeout=timedelta(seconds=3)), []
+
+    @service.step
+    def pay(job: Job) -> None:
+        attempts.append(current_step().attempt)
+        work(0.2)
+
+    async with serving(service, 2) as client:
+        assert await burst(client, saga_of(pivot=pay), 40) == {Committed: 40}
+    assert attempts == [1] * 40
+
+
+async def test_full_threads_do_not_limit_async_steps(serving):
+    service, done, together = new_service(), threading.Event(), asyncio.Barrier(10)
+
+    @service.step
+    def block(job: Job) -> None:
+        assert done.wait(BOUND_S)
+
+    @service.step
+    async def meet(job: Job) -> None:
+        await together.wait()
+
+    async with serving(service, 1) as client:
+        blocked = [await client.start(saga_of(pivot=block), Job(number)) for number in range(3)]
+        assert await burst(client, saga_of(pivot=meet), 10) == {Committed: 10}
+        done.set()
+        assert [type(await each.wait()) for each in blocked] == [Committed] * 3
+
+
+@pytest.mark.parametrize("declines", [False, True])
+async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
+    """S2."""
+    service, runs = new_service(timeout=timedelta(seconds=0.5)), []
+
+    @service.step
+    def pay(job: Job) -> None:
+        runs.append(job)
+        work(1.3)
+        if declines:
+            raise Rejected("no funds", reason="DECLINED")
+
+    async with serving(service, 2) as client:
+        end = await client.run(saga_of(pivot=pay), Job(1), wait_timeout=timedelta(seconds=BOUND_S))
+    assert (len(runs), end.unproven) == (1, False)
+    assert end.reason == "DECLINED" if declines else isinstance(end, Committed)
+    assert caplog.text.count("set timeout=") == 1
+
+
+@pytest.mark.parametrize("style", ["declared", "client-driven"])
+async def test_steps_that_wait_for_sagas_free_their_threads(serving, style):
+    """L2."""
+    service, runs = new_service(), Counter()
+
+    @service.step
+    def ship(job: Job) -> None:
+        runs[job.number] += 1
+
+    @service.step
+    def order(job: Job) -> None:
+        if style == "declared":
+            blocking.run(shipment, job)
+        else:
+            with blocking.open() as saga:
+                saga.call("ship", ship, job, read_only=True)
+
+    shipment = saga_of(pivot=ship)
+    async with serving(service, 2) as client:
+        with SyncSagaClient(client.target) as blocking:
+            assert await burst(client, saga_of(pivot=order), 8) == {Committed: 8}
+    assert runs == Counter(range(8))
+
+
+async def test_wait_for_a_saga_under_the_same_concurrency_is_refused(serving):
+    service = new_service(concurrency=2)
+
+    @service.step
+    async def ship(job: Job) -> None: ...
+
+    @service.step
+    async def order(job: Job) -> None:
+        with pytest.raises(UnsupportedRuntimeError, match=f"concurrency= of {service.name}"):
+            await client.run(saga_of(pivot=ship), job)
+
+    async with serving(service, 2) as client:
+        assert await burst(client, saga_of(pivot=order), 1) == {Committed: 1}
+        assert len([each async for each in client.list()]) == 1
+
+
+async def test_compensations_go_first_within_a_steps_concurrency(serving):
+    service, calls, only_one = new_service(), [], threading.Lock()
+
+    def use(name):
+        calls.append(name if only_one.acquire(blocking=False) else "overlap")
+        work(0.12)
+        only_one.release()
+
+    @service.step(concurrency=1)
+    def hold(job: Job) -> None:
+        use("hold")
+
+    @hold.compensate
+    def release(job: Job, _: None) -> None:
+        use("release")
+
+    @service.step
+    async def pay(job: Job) -> None:
+        if not declined:
+            declined.append(job)
+            raise Rejected("no funds")
+
+    declined = []
+    async with serving(service, 4) as client:
+        assert await burst(client, saga_of(hold, pivot=pay), 15) == {Committed: 14, Compensated: 1}
+    assert Counter(calls) == {"hold": 15, "release": 1}
+    assert calls[-1] == "hold"
+
+
+async def test_rate_spaces_the_calls_of_a_service(serving):
+    service, attempts = new_service(rate=20), []
+
+    @service.step
+    async def pay(job: Job) -> None:
+        attempts.append(current_step().attempt)
+
+    async with serving(service, 1) as client:
+        began_s = time.monotonic()
+        assert await burst(client, saga_of(pivot=pay), 21) == {Committed: 21}
+        assert time.monotonic() - began_s >= 1
+    assert attempts == [1] * 21
+
+
+async def test_abort_withdraws_a_call_that_waits_for_its_turn(serving):
+    service, calls = new_service(), []
+
+    @service.step(rate=1 / 3600)
+    async def hold(job: Job) -> None:
+        calls.append(job)
+
+    @hold.compensate
+    async def release(job: Job, _: None) -> None:
+        calls.append("release")
+
+    @service.step
+    async def pay(job: Job) -> None: ...
+
+    async with serving(service, 1) as client:
+        await client.run(saga := saga_of(hold, pivot=pay), Job(1))
+        waiting = await client.start(saga, Job(2))
+        await waiting.abort()
+        end = await waiting.wait()
+    assert (type(end), end.unproven, calls) == (Compensated, False, [Job(1)])
+
+
+@pytest.mark.slow
+async def test_stop_leaves_queued_calls_unsent(tmp_path):
+    """After an unknown attempt, the pivot's decline would need an operator."""
+    service, runs = new_service(), []
+
+    @service.step
+    def pay(job: Job) -> None:
+        runs.append(job.number)
+        work(0.2 if is_slow else 0)
+        raise Rejected("no funds")
+
+    saga, url, is_slow = saga_of(pivot=pay), ledger_file(tmp_path / "ledger.db"), True
+    async with amends.embedded(url, services=[service], threads=1, settings={"stop_grace_s": 4}) as client:
+        handles = await asyncio.gather(*(client.start(saga, Job(number)) for number in range(40)))
+    assert len(runs) < 40
+    is_slow = False
+    async with amends.embedded(url, services=[service]) as client:
+        assert {type(await client.handle(saga, each.saga_id).wait()) for each in handles} == {Compensated}
+    assert sorted(runs) == list(range(40))
+
+
+async def test_repeated_traceback_is_logged_once(serving, caplog):
+    service = new_service()
+
+    @service.step
+    def pay(job: Job) -> None:
+        if (attempt := current_step().attempt) < 3:
+            raise KeyError(f"price {attempt}")
+        if attempt == 3:
+            raise KeyError("another place")
+
+    async with serving(service, 1) as client:
+        await client.start(saga_of(pivot=pay), Job(1))
+        await eventually(lambda: "another place" in caplog.text, what="the third attempt")
+    assert [bool(each.exc_info) for each in caplog.records if "raised KeyError" in each.message] == [True, False, True]
+    assert "price 2" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [*(("concurrency", each) for each in (0, -1, 1.5, True, "4")), *(("rate", each) for each in (0, "5/s", 1e999))],
+)
+def test_invalid_limit_is_refused(option, value):
+    def pay(job: Job) -> None: ...
+
+    with pytest.raises(DefinitionError, match=f"{option} must be"):
+        new_service(**{option: value})
+    with pytest.raises(DefinitionError, match=f"Pay: {option} must be"):
+        new_service().step(**{option: value})(pay)
