@@ -245,7 +245,7 @@ def _with_marks(message: Message) -> Message:
 
 
 def _decode(payload_type: type[object], message: Message, reading: Reading) -> object:
-    step = _current_step()
+    step = current_step_or_none()
     header = None if step is None else step.header(headers.CHECKED_FIELDS)
     token = checked_fields.set(tuple(map(int, header.split(","))) if header else ())
     try:
