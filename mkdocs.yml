@@ -79,6 +79,7 @@ nav:
       - guides/django.md
   - Deploy:
       - guides/deployment.md
+      - guides/changing-code.md
       - guides/containers.md
       - guides/high-availability.md
       - guides/security.md

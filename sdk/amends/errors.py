@@ -121,7 +121,10 @@ class DefinitionNotFoundError(CoordinatorError):
 
 
 class SagaIdInUseError(CoordinatorError):
-    """A saga with a different definition or input has this id. That saga is unchanged. Use a new id."""
+    """A saga with a different definition or input has this id. That saga is unchanged.
+
+    Read it with `client.handle`. Another id would run the steps again, so use one only for separate work.
+    """
 
 
 class PastPointOfNoReturnError(CoordinatorError):

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.client import AddedStep, ClientRequest, ClientSession
     from amends_coordinator.core.model.ids import StepName
-    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.plan import CallPlan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 
 IDLE_TIMEOUT = "IDLE_TIMEOUT"
@@ -242,7 +242,7 @@ def _add_step(draft: Draft, request: AddStep) -> None:
     if known is None or step.role is StepRole.EFFECT:
         _require_open(draft)
     if known is not None:
-        if _identity(known) != _identity(step):
+        if not _is_repeat(known, step):
             raise _name_in_use(draft, step.name)
         if step.role is StepRole.EFFECT:
             _announce_again(draft, draft.plan.by_name[step.name], request)
@@ -269,20 +269,32 @@ def _append(draft: Draft, step: AddedStep) -> None:
     draft.change(client=replace(session, step_count=len(draft.plan.steps)))
 
 
-def _identity(step: AddedStep) -> tuple[object, ...]:
-    """What a repeated step must match. Timeouts and descriptors may change when the client is redeployed."""
+def _is_repeat(known: AddedStep, step: AddedStep) -> bool:
+    """Whether a step repeats a known one. Timeouts and descriptors may change when the client is redeployed."""
+    participants = {each.template.by_name[each.template_step].participant for each in (known, step)}
+    if (known.name, known.role) != (step.name, step.role) or len(participants) > 1:
+        return False
+    (old, stored), (new, sent) = _defining_call(known), _defining_call(step)
+    if {old.method, *old.aliases}.isdisjoint({new.method, *new.aliases}):
+        return False
+    if stored == sent:
+        return True
+    stored, sent = old.with_default_marks(stored), new.with_default_marks(sent)
+    # Either class may be the one with more fields.
+    return old.is_repeat(stored, sent) or new.is_repeat(stored, sent)
+
+
+def _defining_call(step: AddedStep) -> tuple[CallPlan, bytes]:
     plan = step.template.by_name[step.template_step]
     if step.role is StepRole.EFFECT:
-        call, request = plan.call(Direction.COMPENSATION), step.compensation_request
-    else:
-        call, request = plan.action, step.request
-    return step.name, step.role, call.method, plan.participant, call.comparable(request)
+        return plan.call(Direction.COMPENSATION), step.compensation_request
+    return plan.action, step.request
 
 
 def _commit(draft: Draft, request: Commit) -> None:
     plan, steps = _plan(draft), request.steps
-    accepted = [_identity(plan.added[step.name]) for step in plan.commit_steps]
-    if _session(draft).committing and accepted == [_identity(step) for step in steps]:
+    accepted = [plan.added[step.name] for step in plan.commit_steps]
+    if _session(draft).committing and len(accepted) == len(steps) and all(map(_is_repeat, accepted, steps)):
         return
     _require_open(draft)
     if unsettled := plan.names(plan.frontier & ~draft.index.settled):
@@ -374,14 +386,11 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
 
 def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
     """Whether a report differs from the recorded outcome and from earlier late reports."""
-    request, comparable = (
-        report.compensation_request,
-        draft.plan.by_name[report.step].call(Direction.COMPENSATION).comparable,
-    )
+    request, undo = report.compensation_request, draft.plan.by_name[report.step].call(Direction.COMPENSATION)
     if request is None or action.response is None:
         is_recorded = request == action.response and action.resolution is not Resolution.HAPPENED
     else:
-        is_recorded = comparable(request) == comparable(action.response)
+        is_recorded = undo.is_repeat(action.response, request)
     if is_recorded:
         return False
     late = (DeadLetterReason.LATE_REPORT, report.step, request)
@@ -428,7 +437,8 @@ def _require_open(draft: Draft) -> None:
 def _name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:
     return CommandRefusedError(
         Refusal.STEP_NAME_IN_USE,
-        f"saga {draft.saga.id} already has a step {name} with a different method or request; use a new step name",
+        f"saga {draft.saga.id} already has a step {name} with a different method or request; repeat the original"
+        " request to get its outcome. Another step name would run the step again",
     )
 
 

@@ -31,7 +31,7 @@ from amends_coordinator.core.model.client import (
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.builders import rename_sources
-from amends_coordinator.definitions.compiled import CompiledDefinition, calls_of
+from amends_coordinator.definitions.compiled import CompiledDefinition, calls_of, has_type
 from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.validation.registration import resolve, version_of
@@ -132,14 +132,20 @@ class RequestedSteps:
 
 
 def canonical_request(
-    definition: CompiledDefinition, call: tuple[StepName, Direction], payload: AnyMessage, *, path: str
+    definition: CompiledDefinition,
+    call: tuple[StepName, Direction],
+    payload: AnyMessage,
+    *,
+    path: str,
+    may_be_renamed: bool = False,
 ) -> bytes:
     """Reserialize a call's request so that equal requests have equal bytes. Raises `PayloadError` if it is invalid."""
     wanted = definition.request_type(*call)
-    if payload.TypeName() != wanted:
+    kind = definition.schema_of(call[0]).message(wanted)
+    if not has_type(kind, payload.TypeName(), payload.value, may_be_renamed=may_be_renamed):
         raise PayloadError(f"expected a {wanted}, got {quote(payload.type_url)}", path=path)
     try:
-        message = message_class(definition.schema_of(call[0]).message(wanted)).FromString(payload.value)
+        message = message_class(kind).FromString(payload.value)
     except DecodeError as error:
         raise PayloadError(f"the bytes don't parse as {wanted}; send a message of that type", path=path) from error
     return message.SerializePartialToString(deterministic=True)

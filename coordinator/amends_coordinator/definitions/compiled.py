@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError, EncodeError
 
+from amends._shared.payloads.edits import is_same_class
 from amends._shared.payloads.marks import may_have_marks
 from amends._shared.payloads.rules import class_rules, payload_form
 from amends._shared.step_forms import Form, form_of
@@ -28,6 +29,7 @@ from amends_coordinator.definitions.bindings.flow import FlowReaders, check_sing
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Path, Sender, complete
+from amends_coordinator.definitions.payloads.repeats import is_repeat
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES
 from amends_coordinator.definitions.payloads.wire import comparable, request_to_send
 from amends_coordinator.definitions.plans import plan_of
@@ -154,7 +156,7 @@ class CompiledDefinition:
 
         Unless the input `is_new`, it only has to be compared with a stored one.
         """
-        if type_name != self.input_type:
+        if not has_type(self._scope.input, type_name, value, may_be_renamed=not is_new):
             raise PayloadError(
                 f"definition {self.name} takes a {self.input_type}, not a {quote(type_name)}; send that type"
             )
@@ -177,17 +179,32 @@ class CompiledDefinition:
         """Return bytes that are equal for equal inputs, whichever SDK release or tool sent them."""
         return comparable(self._scope.input, canonical)
 
+    def signal_type(self, step: str) -> str | None:
+        """Return the full name of the type that a step waits for, if there is such a step."""
+        wait = self.plan.by_name.get(StepName(step))
+        return self.response_type(wait.name, Direction.ACTION) if wait and isinstance(wait.form, SignalPlan) else None
+
     def canonical_signal(
-        self, step: str, type_name: str, value: bytes, *, stored: bytes | None = None, sender: Sender = Sender.SDK
+        self,
+        step: str,
+        type_name: str,
+        value: bytes,
+        *,
+        stored: bytes | None = None,
+        sender: Sender = Sender.SDK,
+        is_declared: bool = False,
     ) -> bytes:
-        """Complete and reserialize a signal, or return the `stored` one if it is equal. Raises `PayloadError`."""
+        """Complete and reserialize a signal, or return the `stored` one if it is equal. Raises `PayloadError`.
+
+        `is_declared` says that the step takes `type_name` in another version of this definition.
+        """
         waits = [each.name for each in self.plan.steps if isinstance(each.form, SignalPlan)]
         if step in self.plan.sleeps:
             raise PayloadError(f"step {step} is a sleep, which takes no signal; signals: {listing(waits)}", path="step")
         if step not in waits:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
         wanted = self._types[StepName(step), Direction.ACTION].response
-        if type_name != wanted.full_name:
+        if not has_type(wanted, type_name, value, may_be_renamed=is_declared):
             raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
         try:
             parsed = message_class(wanted).FromString(value)
@@ -195,7 +212,7 @@ class CompiledDefinition:
             canonical = parsed.SerializeToString(deterministic=True)
         except (DecodeError, EncodeError) as error:
             raise PayloadError(f"the bytes are not a valid {wanted.full_name}", path="payload") from error
-        if stored is not None and comparable(wanted, stored) == comparable(wanted, canonical):
+        if stored is not None and is_repeat(wanted, stored, canonical):
             return stored
         self._check_answers(StepName(step), parsed, "payload")
         self._entry_checks[step].check(parsed, gaps, "payload")
@@ -269,6 +286,16 @@ def parse_definition(stored: StoredDefinition) -> pb.SagaDefinition:
         return pb.SagaDefinition.FromString(stored.content)
     except DecodeError as error:
         raise DescriptorError(f"definition {stored.name} {stored.version} doesn't parse: {error}") from error
+
+
+def has_type(kind: Descriptor, type_name: str, value: bytes, *, may_be_renamed: bool) -> bool:
+    """Return whether a payload has a type, or is another version of its Python class. See `is_same_class`."""
+    if type_name == kind.full_name:
+        return True
+    try:
+        return is_same_class(message_class(kind).FromString(value), type_name, may_be_renamed=may_be_renamed)
+    except DecodeError:
+        return False
 
 
 def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from amends._shared.step_forms import Form, form_of
-from amends.v1 import annotations_pb2
+from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import (
@@ -29,7 +29,7 @@ from amends_coordinator.core.model.plan import (
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.flow import FlowReaders, response_test
 from amends_coordinator.definitions.bindings.rejections import condition_header, rejection_reader
-from amends_coordinator.definitions.payloads.wire import comparable
+from amends_coordinator.definitions.payloads.repeats import is_repeat, with_default_marks
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
 from amends_coordinator.definitions.validation.step_calls import annotation_of
@@ -183,7 +183,9 @@ def _call_plan(
         guarantee_declared=_declares_guarantee(call, step, schema),
         rejection_in=rejection_reader(call.rejected_if, method.output_type) if declines else None,
         rejected_if=condition_header(call.rejected_if, method.output_type) if declines else "",
-        comparable=partial(comparable, method.input_type),
+        aliases=frozenset(method.GetOptions().Extensions[code_changes_pb2.aliases]),
+        is_repeat=partial(is_repeat, method.input_type),
+        with_default_marks=partial(with_default_marks, method.input_type),
         barrier_annotated=annotation is not None and annotation.guarantee == annotations_pb2.GUARANTEE_BARRIER,
     )
 

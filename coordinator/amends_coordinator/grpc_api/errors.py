@@ -85,7 +85,10 @@ class SagaIdInUseError(ApiError):
     """The saga id was already used with a different definition or input."""
 
     def __init__(self, saga_id: str, difference: str) -> None:
-        super().__init__(f"saga {saga_id} already exists with a different {difference}; use a new id")
+        super().__init__(
+            f"saga {saga_id} already exists with a different {difference}; inspect it with `amends saga get {saga_id}`."
+            " Another id would run the steps again, so use one only for separate work"
+        )
         self.saga_id = saga_id
 
 

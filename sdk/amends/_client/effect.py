@@ -17,7 +17,7 @@ from amends._client.arguments import pack
 from amends._client.handle import action_intent, unpack
 from amends._client.session import Session
 from amends._client.step_requests import Prepared
-from amends._definition.payloads import to_message
+from amends._definition.payloads import to_repeatable
 from amends._inference.database_writes import DatabaseWrites
 from amends._shared.formats import escape
 from amends._shared.tracing import record_exception, wants_exception_details
@@ -77,7 +77,7 @@ class SagaEffect(Generic[U]):
 
     def done(self, undo_request: U) -> None:
         """Record that the effect happened, with the request that undoes it."""
-        message = to_message(self._undo_type, undo_request, f"the undo request of step {self._report.step!r}")
+        message = to_repeatable(self._undo_type, undo_request, f"the undo request of step {self._report.step!r}")
         packed = pack(message, "undo_request")
         self._decide()
         self._report.compensation_request.CopyFrom(packed)

@@ -12,16 +12,18 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast, overl
 
 import grpc
 from google.protobuf import any_pb2
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends import errors
 from amends._client.arguments import build_request, pack
 from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
-from amends._definition.payloads import from_message, message_class, to_message
+from amends._definition.payloads import codec_of, from_message, message_class, to_repeatable
 from amends._definition.steps import Step
+from amends._definition.waits import declaring_sagas
 from amends._shared.formats import enum_word
+from amends._shared.payloads.edits import is_same_class
 from amends._shared.payloads.marks import attach, table_in_any
 from amends._shared.saga_waits import saga_wait
 from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
@@ -180,17 +182,23 @@ class SagaHandle(Generic[Out]):
         if saga.purged and not saga.HasField("output"):
             raise errors.OutputPurgedError(commit_of(saga, None))
         subject = f"the output of saga {saga.saga_id!r} ({saga.definition_name})"
-        return unpack(saga.output, declared, subject, advice="; check that the id belongs to this definition")
+        advice, is_own = "; check that the id belongs to this definition", saga.definition_name == self._saga.name
+        return unpack(saga.output, declared, subject, advice=advice, may_be_renamed=is_own)
 
 
-def unpack(payload: any_pb2.Any, declared: type[Out], subject: str, *, advice: str = "") -> Out:
+def unpack(
+    payload: any_pb2.Any, declared: type[Out], subject: str, *, advice: str = "", may_be_renamed: bool = True
+) -> Out:
     """Convert a payload to its declared class, or raise `UnreadableAnswerError`."""
     message = message_class(declared)()
     # An operator may resolve a step without a response. That loses nothing if the type has no fields.
     is_empty = not payload.type_url and not message.DESCRIPTOR.fields
     try:
-        if payload.Unpack(message) or _unpack_bytes(payload, message) or is_empty:
+        type_name, value = _unwrapped(payload)
+        if type_name == message.DESCRIPTOR.full_name or codec_of(declared):
+            message.ParseFromString(value)
             attach(message, table_in_any(payload))
+        if is_empty or is_same_class(message, type_name, may_be_renamed=may_be_renamed):
             return from_message(declared, message)
         problem = f"is {payload.TypeName() or 'missing'}{advice}"
     except (DecodeError, errors.UnreadablePayloadError) as error:
@@ -242,13 +250,10 @@ def rollback_error(end: Compensated | CompensationFailed) -> errors.AmendsError:
     return errors.SagaCompensated(end) if isinstance(end, Compensated) else errors.SagaCompensationFailed(end)
 
 
-def _unpack_bytes(payload: any_pb2.Any, output: Message) -> bool:
-    """Unpack an output that `GetSaga` or `WatchSaga` wrapped in `BytesValue` because it has no JSON form."""
-    raw = BytesValue()
-    if not (payload.type_url.endswith(f"/{output.DESCRIPTOR.full_name}/{payload.TypeName()}") and payload.Unpack(raw)):
-        return False
-    output.ParseFromString(raw.value)
-    return True
+def _unwrapped(payload: any_pb2.Any) -> tuple[str, bytes]:
+    """Return a payload's type and bytes. `GetSaga` and `WatchSaga` wrap one without a JSON form in `BytesValue`."""
+    raw, names = BytesValue(), payload.type_url.split("/")[1:]
+    return (names[-2], raw.value) if len(names) > 1 and payload.Unpack(raw) else (payload.TypeName(), payload.value)
 
 
 def _dead_letter(letter: saga_pb2.DeadLetter) -> OpenDeadLetter:
@@ -267,7 +272,8 @@ async def signal_saga(
 ) -> saga_pb2.Saga:
     name, declared = (step.name, step.options.signal_class) if isinstance(step, Step) else (step, None)
     request = build_request(SignalSagaRequest, saga_id=saga_id, step=name, reason=reason)
-    payload = to_message(declared or type(message), message, f"the signal of step {name!r}")
+    request.declaring_definitions.extend(sorted(declaring_sagas.get((name, type(message)), ())))
+    payload = to_repeatable(declared or type(message), message, f"the signal of step {name!r}")
     request.payload.CopyFrom(pack(payload, "message"))
     return (await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")).saga
 

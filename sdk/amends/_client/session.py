@@ -53,7 +53,9 @@ class Session:
 
     async def open(self) -> OpenSagaResponse:
         """Become the saga's driver and start the heartbeat."""
-        response = await self._open("was already opened", "Use a new id, or pass resume=True to take the saga over.")
+        response = await self._open(
+            "was already opened", "Pass resume=True to take the saga over. Another id would run its steps again."
+        )
         if is_open(response.saga):
             # Giving up rolls the saga back, so keep trying for as long as the coordinator would wait for us.
             self._outage_limit_s = max(self._outage_limit_s, self.idle_s)

@@ -6,7 +6,7 @@ import hashlib
 from typing import TYPE_CHECKING, Any
 
 from amends._client.arguments import build_request, pack, saga_id_text
-from amends._definition.payloads import to_message
+from amends._definition.payloads import to_repeatable
 from amends._definition.saga import Saga
 from amends.errors import DefinitionError
 from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -26,12 +26,14 @@ def start_request(
         name, input_class = saga.name, saga.input_class
     else:
         raise DefinitionError(f"saga must be a Saga, got {type(saga).__name__}")
-    packed = pack(to_message(input_class, message, f"the input of saga {name!r}"), "input")
+    payload = to_repeatable(
+        input_class, message, f"the input of saga {name!r}", sends_descriptors=isinstance(saga, Saga)
+    )
     return build_request(
         StartSagaRequest,
         saga_id=saga_id_text(saga_id),
         definition_name=name,
-        input=packed,
+        input=pack(payload, "input"),
         labels=labels,
         metadata=metadata,
     )

@@ -30,7 +30,7 @@ from amends._definition.methods import (
 )
 from amends._definition.options import Codes, Guarantee, OnUnknown, Retry, check_duration, check_identifier
 from amends._definition.order import NewStep
-from amends._definition.payloads import to_message
+from amends._definition.payloads import to_repeatable
 from amends._definition.references import FailureReference, Scope, message_reference, saga_reference
 from amends._definition.saga import Saga
 from amends._definition.steps import SideCalls, StepKind, StepOptions, can_be_undone
@@ -145,7 +145,7 @@ class StepRequests:
         options: CallOptions,
     ) -> Prepared[ExecuteStepRequest]:
         action, request = _method_and_request(name, method, request)
-        message = to_message(action.request, request, f"the request of step {name!r}")
+        message = to_repeatable(action.request, request, f"the request of step {name!r}", sends_descriptors=True)
         step = _reused_step(name, action, compensation, lookup, options) if self.reuses_steps else None
         step = step or self.step(name, action, compensation, lookup, options)
         built = ExecuteStepRequest(step=name, method=action.full_name, request=pack(message, "request"))

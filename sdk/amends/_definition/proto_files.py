@@ -9,7 +9,7 @@ from google.protobuf import descriptor_pool, text_format
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
 from amends.errors import DefinitionError
-from amends.v1 import annotations_pb2
+from amends.v1 import annotations_pb2, code_changes_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -67,6 +67,8 @@ def _file_lines(file: FileDescriptorProto) -> Iterator[str]:
         yield f"\nmessage {message.name} {{"
         if form := message.options.Extensions[annotations_pb2.payload_form]:
             yield f"  option (.amends.v1.payload_form) = {annotations_pb2.PayloadForm.Name(form)};"
+        if version := message.options.Extensions[code_changes_pb2.validator_version]:
+            yield f"  option (.amends.v1.validator_version) = {version};"
         fields = [
             f"{_type_text(each, message)} {each.name} = {each.number}{_options_text(each)};" for each in message.field
         ]

@@ -21,7 +21,7 @@ from amends._definition.references import FailureReference, Reference, Scope, So
 from amends._definition.steps import CallOptions, ForEach, SideCalls, Step, StepCall, StepKind, StepOptions
 from amends._definition.templates import Template, make_template
 from amends._definition.validation import check_output, checked_step
-from amends._definition.waits import OnTimeout, check_timers, sleep_form, wait_form
+from amends._definition.waits import OnTimeout, check_timers, declaring_sagas, sleep_form, wait_form
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -482,6 +482,7 @@ class Saga(Generic[In, Out]):
         form = wait_form(
             kind, where, timeout=timeout, on_timeout=on_timeout, rejected_if=rejected_if, single_answer=False
         )
+        declaring_sagas.setdefault((str(name), message), set()).add(self.name)
         options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
         return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
 
@@ -510,6 +511,7 @@ class Saga(Generic[In, Out]):
         form = wait_form(
             kind, where, timeout=timeout, on_timeout=on_timeout, rejected_if=rejected_if, single_answer=True
         )
+        declaring_sagas.setdefault((str(name), message), set()).add(self.name)
         options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
         return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
 

@@ -26,6 +26,9 @@ OnTimeout: TypeAlias = Literal["fail", "continue"]
 
 _SHORTEST = timedelta(milliseconds=1)
 
+declaring_sagas: dict[tuple[str, type], set[str]] = {}
+"""The names of this process's sagas that wait for a signal, by step and class. They identify a renamed class."""
+
 
 def sleep_form(duration: timedelta | None, where: str) -> pb.Step:
     """Return the fields that make a step a sleep."""

@@ -46,7 +46,7 @@ _IMPLICIT_METHODS = frozenset({"__init__", "__call__", "__enter__", "__aenter__"
 _SETTERS = frozenset({"setattr", "__setattr__"})
 _DATA = (str, bytes, int, float, Decimal, UUID, date, time, timedelta, tuple, list, dict, set, frozenset, Enum, Message)
 _PURE_CALLABLES = (range, sorted, len, min, max, sum, zip, map)
-_LIBRARY_FOLDERS = tuple({sysconfig.get_path(name) for name in ("purelib", "platlib")})
+LIBRARY_FOLDERS = tuple({sysconfig.get_path(name) for name in ("purelib", "platlib")})
 _ENVIRONMENT_NAMES = frozenset({"os", "environ", "getenv", "get", "int", "float", "Decimal"})
 _PURE_MODULES = frozenset({"collections", "copy", "datetime", "decimal", "json", "typing"})
 
@@ -194,13 +194,13 @@ def may_read(method: object, owner: type, fields: Collection[str], seen: tuple[o
     return False
 
 
-def digest_of(function: object, owner: type) -> bytes:
+def digest_of(function: object, owner: type, packages: Collection[str] = ()) -> bytes:
     """Digest the code of a validator and the constants that it names, but not its messages.
 
     A reader with another digest runs its validators again, so the digest must not depend on the Python version.
     """
     parts: set[str] = set()
-    for each in _reachable(function, (owner,), set()):
+    for each in _reachable(function, (owner,), set(), packages):
         steps = list(_instructions(each.__code__))
         names = {step.argval for step in steps if step.opcode in dis.hasname} | set(each.__code__.co_freevars)
         rebound = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
@@ -303,7 +303,7 @@ def reads_last_argument(given: object) -> bool:
 
 
 def _is_in_application(function: FunctionType, package: str) -> bool:
-    is_installed = _package(function) == "amends" or function.__code__.co_filename.startswith(_LIBRARY_FOLDERS)
+    is_installed = _package(function) == "amends" or function.__code__.co_filename.startswith(LIBRARY_FOLDERS)
     return not _is_builtin(function) and (_package(function) == package or not is_installed)
 
 
@@ -428,28 +428,24 @@ def _loads_varying(function: FunctionType, step: dis.Instruction) -> bool:
     return step.argval in _VARYING_NAMES or isinstance(loaded, Iterator) or (is_source and module in _VARYING_MODULES)
 
 
-def _reachable(given: object, owners: tuple[type, ...], seen: set[CodeType]) -> Iterator[FunctionType]:
-    """Yield a function, and the application's functions and methods that it names."""
+def _reachable(
+    given: object, owners: tuple[type, ...], seen: set[CodeType], packages: Collection[str] = ()
+) -> Iterator[FunctionType]:
+    """Yield a function, and the application's functions and methods that it names, or those in `packages`."""
     function = _unbound(given)
     if function is None or function.__code__ in seen or _is_builtin(function):
         return
     seen.add(function.__code__)
     yield function
     for each in _callees(function, _names(list(_instructions(function.__code__))), owners):
-        if _package(each) == _package(function) or not _is_library(each, owners[0]):
-            yield from _reachable(each, owners, seen)
+        if _package(each) in (_package(function), *packages) or not (packages or _is_library(each, owners[0])):
+            yield from _reachable(each, owners, seen, packages)
 
 
 def _is_library(function: FunctionType, owner: type) -> bool:
     """An installed application is no library to its own classes."""
-    is_installed = function.__code__.co_filename.startswith(_LIBRARY_FOLDERS)
+    is_installed = function.__code__.co_filename.startswith(LIBRARY_FOLDERS)
     return is_installed and _package(function) != owner.__module__.partition(".")[0]
-
-
-def is_application_class(kind: type) -> bool:
-    """Return whether a class is defined outside the standard library and the installed packages."""
-    path = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
-    return kind.__module__.partition(".")[0] not in sys.stdlib_module_names and not path.startswith(_LIBRARY_FOLDERS)
 
 
 def _is_builtin(function: FunctionType) -> bool:

@@ -152,7 +152,6 @@ class StepOptions(_message.Message):
     ALREADY_DONE_CODES_FIELD_NUMBER: _builtins.int
     NOTHING_TO_UNDO_CODES_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_WINDOW_FIELD_NUMBER: _builtins.int
-    ALIASES_FIELD_NUMBER: _builtins.int
     compensation: _builtins.str
     """The method that undoes this one: a method of the same service ("Void") or a full name
     ("shop.payments.v1.PaymentsService/Void"). Optional.
@@ -195,12 +194,6 @@ class StepOptions(_message.Message):
         From 1 ms to 3,650 days. Unset: unlimited.
         """
 
-    @_builtins.property
-    def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The method's other full names, such as "shop.Payments/Charge". A resumed client may repeat a step under any of
-        them. Optional.
-        """
-
     def __init__(
         self,
         *,
@@ -213,11 +206,10 @@ class StepOptions(_message.Message):
         already_done_codes: _abc.Iterable[Global___StatusCode.ValueType] | None = ...,
         nothing_to_undo_codes: Global___StatusCodes | None = ...,
         idempotency_window: _duration_pb2.Duration | None = ...,
-        aliases: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "aliases", b"aliases", "already_done_codes", b"already_done_codes", "compensation", b"compensation", "guarantee", b"guarantee", "idempotency_window", b"idempotency_window", "lookup", b"lookup", "nothing_to_undo_codes", b"nothing_to_undo_codes", "removed_rejected_codes", b"removed_rejected_codes", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "compensation", b"compensation", "guarantee", b"guarantee", "idempotency_window", b"idempotency_window", "lookup", b"lookup", "nothing_to_undo_codes", b"nothing_to_undo_codes", "removed_rejected_codes", b"removed_rejected_codes", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -472,13 +464,10 @@ Global___PayloadValue: _TypeAlias = PayloadValue  # noqa: Y015
 
 STEP_FIELD_NUMBER: _builtins.int
 PAYLOAD_FORM_FIELD_NUMBER: _builtins.int
-VALIDATOR_VERSION_FIELD_NUMBER: _builtins.int
 PAYLOAD_FIELD_FIELD_NUMBER: _builtins.int
 step: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___StepOptions]
 """How the method behaves as a saga step. The field number is in protobuf's range for in-house extensions."""
 payload_form: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MessageOptions, Global___PayloadForm.ValueType]
 """The kind of Python type that the message carries."""
-validator_version: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MessageOptions, _builtins.int]
-"""The class's `__amends_version__`. Unset: it declares none, and a class that declares 1 trusts its validators."""
 payload_field: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, Global___PayloadField]
 """What the Python class declares about the field."""

@@ -106,7 +106,7 @@ def test_each_startup_problem_is_reported_and_the_saga_recovers(tickets):
     edit(tickets, "buy.py", '"ticket-2": 80', '"ticket-2": 81')
     output = tickets.run("python buy.py", status=1)
     assert "amends.errors.SagaIdInUseError" in output
-    assert "use a new id" in output.lower()
+    assert "another id would run the steps again" in output.lower()
 
 
 def test_participant_reports_an_address_that_is_not_a_coordinator(tickets):

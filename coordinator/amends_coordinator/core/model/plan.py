@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
@@ -78,7 +79,9 @@ class CallPlan:
         rejection_in: Returns the rejection that an OK response reports, if any.
         rejected_if: The condition of `rejection_in`, encoded for participants.
         barrier_annotated: The method's annotation declared a barrier when the definition was registered.
-        comparable: Returns a request without the parts that differ between senders of an equal value.
+        aliases: The method's other names.
+        is_repeat: Returns whether two requests have equal values. Fields that this call lacks may have their defaults.
+        with_default_marks: Prepares a request of this call for the `is_repeat` of another version of the call.
     """
 
     method: str
@@ -94,7 +97,9 @@ class CallPlan:
     rejection_in: Callable[[bytes], Rejection | None] | None = field(default=None, compare=False)
     rejected_if: str = ""
     barrier_annotated: bool = False
-    comparable: Callable[[bytes], bytes] = field(default=bytes, compare=False)
+    aliases: frozenset[str] = frozenset()
+    is_repeat: Callable[[bytes, bytes], bool] = field(default=operator.eq, compare=False)
+    with_default_marks: Callable[[bytes], bytes] = field(default=bytes, compare=False)
 
     @property
     def finds_unanswered_work(self) -> bool:

@@ -189,6 +189,10 @@ def _kept_marks(message: Any, sent: PayloadMarks | None) -> PayloadMarks:
     marks, declared = PayloadMarks(), message.DESCRIPTOR.fields_by_number
     marks.MergeFrom(sent or PayloadMarks())
     marks.ClearField("error")
+    if marks.HasField("non_default") and not has_undeclared_field(message, sent):
+        rules = (field_rule(each) or PayloadField() for each in declared.values())
+        if all(rule.default_kind != PayloadField.DEFAULT_PRIVATE for rule in rules):
+            marks.ClearField("non_default")  # The definition has every default.
     for numbers in (marks.null_fields, marks.empty_fields, marks.default_fields):
         numbers[:] = [each for each in numbers if each not in declared]
     return marks

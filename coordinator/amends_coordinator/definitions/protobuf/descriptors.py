@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from amends._shared.payloads.rules import is_repeated
-from amends.v1 import annotations_pb2
+from amends.v1 import annotations_pb2, code_changes_pb2
 from amends_coordinator.definitions.errors import DescriptorError, quote
 
 if TYPE_CHECKING:
@@ -197,7 +197,7 @@ def default_json_name(name: str) -> str:
 def _isolated_file_class() -> type[Message]:
     """Return a FileDescriptorProto class that knows only the options of protobuf and amends."""
     pool = DescriptorPool()
-    for module in (descriptor_pb2, duration_pb2, annotations_pb2):
+    for module in (descriptor_pb2, duration_pb2, annotations_pb2, code_changes_pb2):
         pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
     return message_class(pool.FindMessageTypeByName(FileDescriptorProto.DESCRIPTOR.full_name))
 

@@ -266,7 +266,9 @@ class ClientDrivenService:
             stored = await self._sagas.with_step(saga_id, name)
             call = (announced_effect(stored.saga, name).name, Direction.COMPENSATION)
             definition = await self._definitions.of(stored)
-            undo = canonical_request(definition, call, request.compensation_request, path="compensation_request")
+            undo = canonical_request(
+                definition, call, request.compensation_request, path="compensation_request", may_be_renamed=True
+            )
             report = Report(name, Outcome.SUCCEEDED, undo)
         else:
             failed = Outcome.UNKNOWN if request.outcome_unknown else Outcome.REJECTED

@@ -18,7 +18,7 @@ from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.definitions.validation.registration import resolve
-from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.errors import DefinitionNotFoundError, SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (
     definition_message,
     saga_with_dead_letters,
@@ -38,6 +38,7 @@ from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 
 if TYPE_CHECKING:
     from amends.v1 import saga_definition_pb2
+    from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes
     from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
@@ -151,6 +152,7 @@ class SagaService:
             request.payload.value,
             stored=None if earlier is None else earlier.response,
             sender=_sender(context),
+            is_declared=await self._is_declared(request, definition),
         )
         stored = await self._commands.signal(
             saga_id, actor, step=StepName(request.step), payload=payload, arrival_time=arrival_time
@@ -158,6 +160,17 @@ class SagaService:
         if stored is None:
             raise SagaNotFoundError(saga_id)
         return pb.SignalSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
+
+    async def _is_declared(self, request: pb.SignalSagaRequest, definition: CompiledDefinition) -> bool:
+        """Whether the saga's, the sender's or the default version of a definition gives a step the signal's type."""
+        sent = type_name(request.payload)
+        if definition.signal_type(request.step) == sent or definition.name in request.declaring_definitions:
+            return True
+        try:
+            default = await self._definitions.get(definition.name, "")
+        except DefinitionNotFoundError:
+            return False
+        return self._definitions.compiled(default).signal_type(request.step) == sent
 
     async def _registrant(self, candidate: StoredDefinition, context: Context, *, make_default: bool) -> Registrant:
         """Decide whether the caller may change the default version.

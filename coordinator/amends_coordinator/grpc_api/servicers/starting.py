@@ -11,6 +11,7 @@ from amends_coordinator.auth.policy import require_participants, require_start
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.completion import Sender
+from amends_coordinator.definitions.payloads.repeats import is_repeat, with_default_marks, without_added_defaults
 from amends_coordinator.engine.hashing import is_hash_of
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
@@ -97,9 +98,9 @@ class StartHandler:
             existing = await self._ledger.load_outline(SagaId(request.saga_id)) if request.saga_id else None
             if existing is None:
                 raise
-            return await self._existing(request, existing)
+            return await self._existing(request, existing, compiled)
         if not started.started:
-            return await self._existing(request, started.stored)
+            return await self._existing(request, started.stored, compiled)
         return started, compiled
 
     def _check(self, request: pb.StartSagaRequest) -> float | None:
@@ -116,25 +117,37 @@ class StartHandler:
         checks.raise_if_any()
         return wait_s
 
-    async def _existing(self, request: pb.StartSagaRequest, stored: StoredSaga) -> tuple[Started, CompiledDefinition]:
+    async def _existing(
+        self, request: pb.StartSagaRequest, stored: StoredSaga, requested: CompiledDefinition
+    ) -> tuple[Started, CompiledDefinition]:
         """Return the saga that already has the id. Raises `SagaIdInUseError` if it differs from the request."""
         if stored.saga.plan.name != request.definition_name:
             raise SagaIdInUseError(stored.saga.id, "definition")
         compiled = await self._definitions.of(stored)
-        try:
-            canonical = compiled.canonical_input(type_name(request.input), request.input.value, is_new=False)
-            equal = _is_input_of(stored, compiled, compiled.comparable_input(canonical))
-        except PayloadError:
-            equal = False
-        if not equal:
+        sent_type, value = type_name(request.input), request.input.value
+        values = [value]
+        if requested.version != compiled.version and sent_type == requested.input_type:
+            kind = requested.schema.message(sent_type)
+            values = [with_default_marks(kind, value)]
+            with suppress(PayloadError):  # A payload from grpcurl has marks only once it is completed.
+                values.append(with_default_marks(kind, requested.canonical_input(sent_type, value, is_new=False)))
+        if not any(_is_input_of(stored, compiled, sent_type, each) for each in values):
             raise SagaIdInUseError(stored.saga.id, "input")
         if stored.purged is None and dict(request.metadata) != dict(stored.saga.metadata):
             raise SagaIdInUseError(stored.saga.id, "set of metadata")
         return Started(started=False, stored=stored), compiled
 
 
-def _is_input_of(stored: StoredSaga, definition: CompiledDefinition, comparable: bytes) -> bool:
+def _is_input_of(stored: StoredSaga, definition: CompiledDefinition, sent_type: str, value: bytes) -> bool:
     """Compare inputs, by hash if retention has purged the saga."""
+    try:
+        canonical = definition.canonical_input(sent_type, value, is_new=False)
+    except PayloadError:
+        return False
+    kind = definition.schema.message(definition.input_type)
     if stored.purged is None:
-        return comparable == definition.comparable_input(stored.saga.input)
-    return is_hash_of(comparable, value=stored.purged.value, recipe=stored.purged.recipe)
+        return is_repeat(kind, stored.saga.input, canonical)
+    return any(
+        is_hash_of(definition.comparable_input(each), value=stored.purged.value, recipe=stored.purged.recipe)
+        for each in (canonical, without_added_defaults(kind, canonical))
+    )

@@ -23,9 +23,10 @@ from google.protobuf.message import Message
 
 from amends._definition.payloads.codec import Reading
 from amends._definition.payloads.derive import codec_of
+from amends._shared.payloads.edits import mark_non_default
 from amends.errors import DefinitionError, WrongMessageError
 
-__all__ = ["Reading", "codec_of", "from_message", "message_class", "to_message"]
+__all__ = ["Reading", "codec_of", "from_message", "message_class", "to_message", "to_repeatable"]
 
 T = TypeVar("T")
 
@@ -54,6 +55,17 @@ def to_message(payload_type: type, value: object, what: str = "the payload") -> 
         return codec.encode(value) if codec else Empty()
     actual = value.DESCRIPTOR.full_name if isinstance(value, Message) else type(value).__name__
     raise WrongMessageError(f"{what} must be a {expected} instance, got {actual}")
+
+
+def to_repeatable(payload_type: type, value: object, what: str, *, sends_descriptors: bool = False) -> Message:
+    """Like `to_message`, for a payload that the coordinator may compare with one of an older class.
+
+    The coordinator must know which fields have their defaults. Descriptors tell it, unless a default is private.
+    """
+    message, codec = to_message(payload_type, value, what), codec_of(payload_type)
+    if codec is not None and message is not value and (codec.private_defaults or not sends_descriptors):
+        mark_non_default(message, codec.has_private_default)
+    return message
 
 
 def from_message(payload_type: type[T], message: Message, reading: Reading = Reading.RESULT) -> T:

@@ -9,7 +9,8 @@ from functools import cached_property
 from types import MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 
-from amends._inference.code_analysis import Effects, effects_of, is_application_class, is_handwritten, may_read
+from amends._definition.payloads.distributions import is_own_class
+from amends._inference.code_analysis import Effects, effects_of, is_handwritten, may_read
 from amends._inference.validator_errors import without_values
 from amends._shared.payloads.rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
@@ -73,6 +74,7 @@ class PayloadClass:
         has_hooks: Building an object runs the user's code, even if that code reads no field.
         hooks: The validators of the whole object.
         validates_again: A Pydantic class that is given an object of this class runs the object's validators again.
+        version: The class's `__amends_version__`, or 0.
     """
 
     form: PayloadForm.ValueType
@@ -82,7 +84,9 @@ class PayloadClass:
     validates_again = False
 
     def __init__(self, cls: type[object], fields: Sequence[Declared]) -> None:
-        self.cls, self.fields = cls, fields
+        self.cls, self.fields, self.version = cls, fields, _declared_version(cls)
+        for name in (each.name for each in fields if each.name.startswith("__amends_")):
+            raise DefinitionError(f"{cls.__name__}.{name} has become a field: remove its annotation")
 
     def values(self, instance: Any) -> Values:
         """Return an object's fields, or raise `TypeError` or `ValueError` if they are not all that it holds."""
@@ -119,6 +123,12 @@ class PayloadClass:
             return f"invalid {self.cls.__name__}: {without_values(error)}"
         detail = error if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
         return f"invalid {self.cls.__name__}: {detail}"
+
+    def breaks_declared_rule(
+        self, error: BaseException | None, unchecked: Collection[str], changed: Collection[str]
+    ) -> bool:
+        """Whether an error is about an `unchecked` field, or about a constraint of a field that was not `changed`."""
+        return False
 
     def _validates_any(self, names: Collection[str]) -> bool:
         """Whether the user's code may read one of these fields while it builds an object."""
@@ -250,6 +260,21 @@ def without_none(hint: Any) -> Any:
     return others[0] if get_origin(hint) in (Union, UnionType) and len(others) == 1 else hint
 
 
+def declared_name(cls: type) -> str:
+    """Return the `__amends_name__` under which a renamed class is stored, or "". A subclass does not inherit it."""
+    name = vars(cls).get("__amends_name__", "")
+    if name != "" and not (isinstance(name, str) and name.isidentifier()):
+        raise DefinitionError(f'{cls.__name__}.__amends_name__ must be a class name such as "Card", got {name!r}')
+    return name
+
+
+def _declared_version(cls: type) -> int:
+    version = getattr(cls, "__amends_version__", None)
+    if version is not None and not (type(version) is int and 0 < version < 2**31):
+        raise DefinitionError(f"{cls.__name__}.__amends_version__ must be a positive 32-bit integer, got {version!r}")
+    return version or 0
+
+
 def _dataclass_fields(cls: type) -> list[Declared]:
     fields, hints = dataclasses.fields(cls), type_hints(cls)
     if odd := sorted({each.name for each in fields} ^ inspect.signature(cls).parameters.keys()):
@@ -269,7 +294,7 @@ def _dataclass_fields(cls: type) -> list[Declared]:
 def _has_setter(cls: type, name: str) -> bool:
     """Return whether a field is a property or one of the application's descriptors."""
     kind: Any = inspect.getattr_static(cls, name, None).__class__
-    return hasattr(kind, "__set__") and (kind is property or is_application_class(kind))
+    return hasattr(kind, "__set__") and (kind is property or is_own_class(kind, cls))
 
 
 def mutable_classes(hint: Any) -> list[type]:

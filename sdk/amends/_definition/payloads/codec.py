@@ -15,9 +15,10 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.payloads.classes import CHANGES, Declared, PayloadClass, Values
+from amends._definition.payloads.classes import CHANGES, CHECKS, Declared, PayloadClass, Values
+from amends._definition.payloads.distributions import installed_with, is_own_class, package_of
 from amends._definition.payloads.value_types import attributes_in, attributes_text
-from amends._inference.code_analysis import digest_of, is_application_class
+from amends._inference.code_analysis import digest_of
 from amends._shared.payloads.marks import add_marks, has_undeclared_field, marks_of
 from amends._shared.payloads.rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence, holds_marked
 from amends.errors import UnreadablePayloadError, WrongMessageError
@@ -177,27 +178,74 @@ class Codec:
         """The marks that say which validators have run on an object of this class."""
         if not (self.is_class and (self.kind.has_hooks or self.kind.config is not None)):
             return PayloadMarks()
-        functions = (*self.kind.hooks, *(each for declared in self.kind.fields for each in declared.functions))
-        digest = hashlib.sha256(b"".join(sorted({digest_of(each, self.kind.cls) for each in functions})))
-        marks = PayloadMarks(validated=True)
-        for name, each in self.fields.items():
-            rule = each.rule
-            limits = (
-                rule.value.constraints,
-                rule.min_item_count,
-                rule.max_item_count,
-                rule.validator_type,
-                rule.validator,
-            )
-            digest.update(repr((name, limits)).encode() if any(limits) else b"")
-            if rule.validator:
-                (marks.changed_fields if rule.validator == CHANGES else marks.checked_fields).append(each.number)
-        marks.validator_digest = int.from_bytes(digest.digest()[:4])
+        marks = PayloadMarks(validated=True, validator_version=self.kind.version)
+        for each in self.fields.values():
+            if each.rule.validator:
+                (marks.changed_fields if each.rule.validator == CHANGES else marks.checked_fields).append(each.number)
+        marks.validator_digest = self._digest(self._code_digest(), marks)
         return marks
 
     @property
     def validator_digest(self) -> int:
         return self._validated_marks.validator_digest
+
+    def _code_digest(self, packages: Collection[str] = ()) -> bytes:
+        functions = (*self.kind.hooks, *(each for declared in self.kind.fields for each in declared.functions))
+        return b"".join(sorted({digest_of(each, self.kind.cls, packages) for each in functions}))
+
+    def _digest(self, code: bytes, marks: PayloadMarks) -> int:
+        """Digest the validators' code, the constraints, and what `marks` say that the validators do to each field."""
+        digest = hashlib.sha256(code)
+        effects = dict.fromkeys(marks.checked_fields, CHECKS) | dict.fromkeys(marks.changed_fields, CHANGES)
+        for name, each in self.fields.items():
+            rule, effect = each.rule, effects.get(self._numbers[name], 0)
+            limits = (rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, effect)
+            digest.update(repr((name, limits)).encode() if any(limits) else b"")
+        return int.from_bytes(digest.digest()[:4])
+
+    @cached_property
+    def _repackaged_digests(self) -> set[bytes]:
+        """The code's digests in other installations. Only in a checkout do they cover helpers in other packages."""
+        installed, checkout = {package_of(self.kind.cls)}, installed_with(self.kind.cls)
+        return {self._code_digest(installed), self._code_digest(checkout)} - {self._code_digest()}
+
+    def has_same_validators(self, marks: PayloadMarks) -> bool:
+        """Whether the sender's class had the validators and constraints of this one, however it was installed."""
+        if max(marks.validator_version, 1) != max(self.kind.version, 1):
+            return False
+        return marks.validator_digest == self._validated_marks.validator_digest or any(
+            marks.validator_digest == self._digest(code, marks) for code in self._repackaged_digests
+        )
+
+    def has_same_version(self, marks: PayloadMarks) -> bool:
+        """Whether `__amends_version__` says that the sender's validators stand for this class's.
+
+        Version 1 also describes the class before it declared a version. Such an older class still checks what it can,
+        so it trusts version 1 only with a value that the sender's validators may have changed.
+        """
+        if not self.kind.version:
+            return marks.validator_version == 1 and bool(marks.changed_fields)
+        has_validators = bool(marks.checked_fields or marks.changed_fields)
+        return has_validators and self.kind.version == max(marks.validator_version, 1)
+
+    @cached_property
+    def private_defaults(self) -> dict[tuple[type[Message], str], FieldCodec]:
+        """The fields, at any depth, whose defaults the descriptors do not hold."""
+        found: dict[tuple[type[Message], str], FieldCodec] = {}
+        for name, each in self.fields.items():
+            if each.rule.default_kind == PayloadField.DEFAULT_PRIVATE:
+                found[self.message, name] = each
+            if isinstance(each.item, Codec):
+                found |= each.item.private_defaults
+        return found
+
+    def has_private_default(self, message: Message, name: str) -> bool:
+        """Whether a field of this class's message, or of a message inside it, has one of the `private_defaults`."""
+        if (found := self.private_defaults.get((type(message), name))) is None:
+            return False
+        if found.number in (marks_of(message) or PayloadMarks()).null_fields:
+            return found.is_default(None)
+        return found.is_default(found.decode(getattr(message, name), Reading.RESULT, Holder.PLAIN))
 
     @cached_property
     def holds_secrets(self) -> bool:
@@ -275,9 +323,10 @@ class Codec:
         if marks is not None and is_validated and not marks.sets_attributes:
             kept = {name: value for name, value in dropped.items() if not self.fields[name].has_valid_default()}
             attributes = attributes_in(marks.attributes)
-            if marks.validator_digest != self._validated_marks.validator_digest and reading is Reading.ACTION:
-                attributes = self._apply_own_rules(message, marks, values) | attributes
-            elif marks.validator_digest != self._validated_marks.validator_digest and self.kind.form == DATACLASS:
+            if reading is Reading.ACTION and not self.has_same_validators(marks):
+                apply = self._apply_added_rules if self.has_same_version(marks) else self._apply_own_rules
+                attributes = apply(message, marks, values) | attributes
+            elif self.kind.form == DATACLASS and not self.has_same_validators(marks):
                 with suppress(UnreadablePayloadError):  # Only the attributes that a newer class sets are wanted.
                     attributes = self._apply_own_rules(message, marks, dict(values)) | attributes
             return self._restore(kept | values, given, attributes)
@@ -298,7 +347,9 @@ class Codec:
         except Exception as error:
             kind = type(error)
             if not (
-                isinstance(error, _VALIDATOR_ERRORS) or "Validation" in kind.__name__ or is_application_class(kind)
+                isinstance(error, _VALIDATOR_ERRORS)
+                or "Validation" in kind.__name__
+                or is_own_class(kind, self.kind.cls)
             ):
                 raise  # A library could not reach something, so the call is retried.
             sensitive = self.fields.keys() if _in_sensitive_field.get() else self._sensitive_fields
@@ -327,6 +378,25 @@ class Codec:
                 )
             values[name] = getattr(checked, name)
         return self.kind.attributes(checked)
+
+    def _apply_added_rules(self, message: Message, marks: PayloadMarks, values: Values) -> Values:
+        """Like `_apply_own_rules`, for a sender with the same declared version, whose validators' results stand.
+
+        Constraints still apply, and so do the validators of fields that the sender did not validate.
+        """
+        changed = [name for name, number in self._numbers.items() if number in marks.changed_fields]
+        seen = {*marks.changed_fields, *marks.checked_fields}
+        unchecked = [name for name, each in self.fields.items() if each.rule.validator and each.number not in seen]
+        result = dict(values)
+        try:
+            attributes = self._apply_own_rules(message, marks, result)
+        except UnreadablePayloadError as error:
+            if self.kind.breaks_declared_rule(error.__context__, unchecked, changed):
+                raise
+            return {}
+        with_own_validator = [name for name in unchecked if self.fields[name].declared.functions]
+        values.update({name: result[name] for name in result if name not in values or name in with_own_validator})
+        return attributes
 
     def _inner_holder(self, holder: Holder, *, is_validated: bool) -> Holder:
         if self.is_class and (is_validated or holder is not Holder.DICTS):

@@ -18,14 +18,14 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
 from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.payloads.classes import CHANGES, CHECKS, Box, Choice, Dataclass, FixedTuple
+from amends._definition.payloads.classes import CHANGES, CHECKS, Box, Choice, Dataclass, FixedTuple, declared_name
 from amends._definition.payloads.codec import SETS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON, SUPPORTED, ValueType, value_type
 from amends._definition.proto_files import camel_case, new_file, register
 from amends._inference.code_analysis import is_constant, reads_configuration
 from amends._shared.payloads.rules import DATACLASS, UNION
 from amends.errors import DefinitionError
-from amends.v1 import annotations_pb2
+from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 
 if TYPE_CHECKING:
@@ -228,7 +228,8 @@ class _Resolver:
             bare = self._unwrap(hint)[0]
             container, element = _container(bare)[0], self._element(hint)
             accepted = element.accepted if container is None else (container,)
-            name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W+", "_", accepted[0].__name__, flags=re.ASCII).strip("_").lower()
+            class_name = declared_name(accepted[0]) or accepted[0].__name__
+            name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W+", "_", class_name, flags=re.ASCII).strip("_").lower()
             if accepted[0] is object or name in members:
                 raise self._unsupported("the members of a union must be different classes")
             members[name] = hint, accepted
@@ -335,7 +336,7 @@ def _full_name(cls: type) -> str:
     if (path := getattr(module, "__file__", None)) is not None:
         spec = getattr(module, "__spec__", None)
         package = spec.name if spec and spec.parent else Path(path).stem
-    parts = (*package.split("."), cls.__qualname__.replace(".<locals>", ""))
+    parts = (*package.split("."), declared_name(cls) or cls.__qualname__.replace(".<locals>", ""))
     return ".".join(re.sub(r"\W|^(?=\d)", "_", part, flags=re.ASCII) for part in parts)
 
 
@@ -349,6 +350,9 @@ def _message_class(codec: Codec, full_name: str, what: str) -> type[Message]:
     imports = [descriptor_of(each.item.message).file for each in codec.fields.values() if each.item.message]
     file = new_file(full_name, [*imports, annotations_pb2.DESCRIPTOR])
     file.message_type.append(_descriptor(codec, full_name))
+    if codec.kind.version and not full_name.startswith(f"{WRAPPERS}."):
+        file.dependency.append(code_changes_pb2.DESCRIPTOR.name)
+        file.message_type[0].options.Extensions[code_changes_pb2.validator_version] = codec.kind.version
     return message_factory.GetMessageClass(register(file, what).message_types_by_name[file.message_type[0].name])
 
 

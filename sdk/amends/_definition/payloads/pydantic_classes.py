@@ -110,6 +110,17 @@ class _Pydantic(PayloadClass):
             problems.append(f"invalid {self.cls.__name__}{place}: {without_input(each) if is_hidden else each['msg']}")
         return "; ".join(problems)
 
+    def breaks_declared_rule(
+        self, error: BaseException | None, unchecked: Collection[str], changed: Collection[str]
+    ) -> bool:
+        names = {name: each.name for each in self.fields for name in (each.name, *each.aliases)}
+        for each in error.errors() if isinstance(error, pydantic.ValidationError) else ():
+            name = names.get(str(each["loc"][0])) if each["loc"] else None
+            is_constraint = not _DECLARED_CONTEXT.isdisjoint(each.get("ctx", ()))
+            if name is not None and (name in unchecked or (is_constraint and name not in changed)):
+                return True
+        return False
+
     def _add_validators(self) -> None:
         decorators = getattr(self.cls, "__pydantic_decorators__")  # noqa: B009 - `type` does not declare it
         for each in (*decorators.field_validators.values(), *decorators.validators.values()):

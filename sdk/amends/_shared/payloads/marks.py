@@ -80,6 +80,13 @@ def has_undeclared_field(message: Message, marks: PayloadMarks | None, ignored: 
     return any(each not in declared and each not in ignored for each in listed)
 
 
+def sent_fields(message: Message) -> set[int]:
+    """Return the numbers of the fields that the sender gave, whether or not the reader's class declares them."""
+    marks = marks_of(message) or PayloadMarks()
+    undeclared = {each.field_number for each in _unknown_fields(message)} - {_MARKS, _ACCEPTED}
+    return {*(field.number for field, _ in message.ListFields()), *undeclared, *marks.null_fields, *marks.empty_fields}
+
+
 def may_have_marks(data: bytes) -> bool:
     """Test a serialized payload without parsing it."""
     return _MARKS_TAG in data

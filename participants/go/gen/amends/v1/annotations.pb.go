@@ -439,11 +439,8 @@ type StepOptions struct {
 	// How long the method remembers an idempotency key after its first use. The coordinator does not retry after that.
 	// From 1 ms to 3,650 days. Unset: unlimited.
 	IdempotencyWindow *durationpb.Duration `protobuf:"bytes,9,opt,name=idempotency_window,json=idempotencyWindow,proto3" json:"idempotency_window,omitempty"`
-	// The method's other full names, such as "shop.Payments/Charge". A resumed client may repeat a step under any of
-	// them. Optional.
-	Aliases       []string `protobuf:"bytes,20,rep,name=aliases,proto3" json:"aliases,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *StepOptions) Reset() {
@@ -535,13 +532,6 @@ func (x *StepOptions) GetNothingToUndoCodes() *StatusCodes {
 func (x *StepOptions) GetIdempotencyWindow() *durationpb.Duration {
 	if x != nil {
 		return x.IdempotencyWindow
-	}
-	return nil
-}
-
-func (x *StepOptions) GetAliases() []string {
-	if x != nil {
-		return x.Aliases
 	}
 	return nil
 }
@@ -846,14 +836,6 @@ var file_amends_v1_annotations_proto_extTypes = []protoimpl.ExtensionInfo{
 		Filename:      "amends/v1/annotations.proto",
 	},
 	{
-		ExtendedType:  (*descriptorpb.MessageOptions)(nil),
-		ExtensionType: (*int32)(nil),
-		Field:         50510,
-		Name:          "amends.v1.validator_version",
-		Tag:           "varint,50510,opt,name=validator_version",
-		Filename:      "amends/v1/annotations.proto",
-	},
-	{
 		ExtendedType:  (*descriptorpb.FieldOptions)(nil),
 		ExtensionType: (*PayloadField)(nil),
 		Field:         50505,
@@ -877,10 +859,6 @@ var (
 	//
 	// optional amends.v1.PayloadForm payload_form = 50505;
 	E_PayloadForm = &file_amends_v1_annotations_proto_extTypes[1]
-	// The class's `__amends_version__`. Unset: it declares none, and a class that declares 1 trusts its validators.
-	//
-	// optional int32 validator_version = 50510;
-	E_ValidatorVersion = &file_amends_v1_annotations_proto_extTypes[2]
 )
 
 // Extension fields to descriptorpb.FieldOptions.
@@ -888,14 +866,14 @@ var (
 	// What the Python class declares about the field.
 	//
 	// optional amends.v1.PayloadField payload_field = 50505;
-	E_PayloadField = &file_amends_v1_annotations_proto_extTypes[3]
+	E_PayloadField = &file_amends_v1_annotations_proto_extTypes[2]
 )
 
 var File_amends_v1_annotations_proto protoreflect.FileDescriptor
 
 const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\n" +
-	"\x1bamends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\xbc\x04\n" +
+	"\x1bamends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\xa2\x04\n" +
 	"\vStepOptions\x12\"\n" +
 	"\fcompensation\x18\x01 \x01(\tR\fcompensation\x12\x16\n" +
 	"\x06lookup\x18\x02 \x01(\tR\x06lookup\x123\n" +
@@ -905,8 +883,7 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x16removed_rejected_codes\x18\x06 \x03(\x0e2\x15.amends.v1.StatusCodeR\x14removedRejectedCodes\x12C\n" +
 	"\x12already_done_codes\x18\a \x03(\x0e2\x15.amends.v1.StatusCodeR\x10alreadyDoneCodes\x12I\n" +
 	"\x15nothing_to_undo_codes\x18\b \x01(\v2\x16.amends.v1.StatusCodesR\x12nothingToUndoCodes\x12H\n" +
-	"\x12idempotency_window\x18\t \x01(\v2\x19.google.protobuf.DurationR\x11idempotencyWindow\x12\x18\n" +
-	"\aaliases\x18\x14 \x03(\tR\aaliases\":\n" +
+	"\x12idempotency_window\x18\t \x01(\v2\x19.google.protobuf.DurationR\x11idempotencyWindow\":\n" +
 	"\vStatusCodes\x12+\n" +
 	"\x05codes\x18\x01 \x03(\x0e2\x15.amends.v1.StatusCodeR\x05codes\"\x96\x06\n" +
 	"\fPayloadField\x12\x1a\n" +
@@ -975,8 +952,7 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x12PAYLOAD_FORM_TUPLE\x10\x04\x12\x16\n" +
 	"\x12PAYLOAD_FORM_UNION\x10\x05:O\n" +
 	"\x04step\x12\x1e.google.protobuf.MethodOptions\x18Ɋ\x03 \x01(\v2\x16.amends.v1.StepOptionsR\x04step\x88\x01\x01:_\n" +
-	"\fpayload_form\x12\x1f.google.protobuf.MessageOptions\x18Ɋ\x03 \x01(\x0e2\x16.amends.v1.PayloadFormR\vpayloadForm\x88\x01\x01:Q\n" +
-	"\x11validator_version\x12\x1f.google.protobuf.MessageOptions\x18Ί\x03 \x01(\x05R\x10validatorVersion\x88\x01\x01:`\n" +
+	"\fpayload_form\x12\x1f.google.protobuf.MessageOptions\x18Ɋ\x03 \x01(\x0e2\x16.amends.v1.PayloadFormR\vpayloadForm\x88\x01\x01:`\n" +
 	"\rpayload_field\x12\x1d.google.protobuf.FieldOptions\x18Ɋ\x03 \x01(\v2\x17.amends.v1.PayloadFieldR\fpayloadField\x88\x01\x01b\x06proto3"
 
 var (
@@ -1025,15 +1001,14 @@ var file_amends_v1_annotations_proto_depIdxs = []int32{
 	5,  // 12: amends.v1.PayloadValue.format:type_name -> amends.v1.PayloadValue.Format
 	11, // 13: amends.v1.step:extendee -> google.protobuf.MethodOptions
 	12, // 14: amends.v1.payload_form:extendee -> google.protobuf.MessageOptions
-	12, // 15: amends.v1.validator_version:extendee -> google.protobuf.MessageOptions
-	13, // 16: amends.v1.payload_field:extendee -> google.protobuf.FieldOptions
-	6,  // 17: amends.v1.step:type_name -> amends.v1.StepOptions
-	2,  // 18: amends.v1.payload_form:type_name -> amends.v1.PayloadForm
-	8,  // 19: amends.v1.payload_field:type_name -> amends.v1.PayloadField
-	20, // [20:20] is the sub-list for method output_type
-	20, // [20:20] is the sub-list for method input_type
-	17, // [17:20] is the sub-list for extension type_name
-	13, // [13:17] is the sub-list for extension extendee
+	13, // 15: amends.v1.payload_field:extendee -> google.protobuf.FieldOptions
+	6,  // 16: amends.v1.step:type_name -> amends.v1.StepOptions
+	2,  // 17: amends.v1.payload_form:type_name -> amends.v1.PayloadForm
+	8,  // 18: amends.v1.payload_field:type_name -> amends.v1.PayloadField
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	16, // [16:19] is the sub-list for extension type_name
+	13, // [13:16] is the sub-list for extension extendee
 	0,  // [0:13] is the sub-list for field type_name
 }
 
@@ -1050,7 +1025,7 @@ func file_amends_v1_annotations_proto_init() {
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_amends_v1_annotations_proto_rawDesc), len(file_amends_v1_annotations_proto_rawDesc)),
 			NumEnums:      6,
 			NumMessages:   4,
-			NumExtensions: 4,
+			NumExtensions: 3,
 			NumServices:   0,
 		},
 		GoTypes:           file_amends_v1_annotations_proto_goTypes,

@@ -1,0 +1,82 @@
+"""Decides whether a payload repeats a stored one, although a deployment may have added fields to its class.
+
+An added field makes no difference while it has its default, because that is what the stored payload gives its readers.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf.field_mask_pb2 import FieldMask
+from google.protobuf.message import DecodeError
+
+from amends._shared.payloads.edits import mark_non_default
+from amends._shared.payloads.marks import add_marks, marks_of, may_have_marks, python_messages, sent_fields
+from amends_coordinator.definitions.payloads.wire import comparable
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor
+    from google.protobuf.message import Message
+
+
+def with_default_marks(kind: Descriptor, value: bytes) -> bytes:
+    """Return a payload whose marks say which fields differ from the defaults of `kind`, its sender's class."""
+    if (message := _parse_marked(kind, value)) is None:
+        return value
+    mark_non_default(message)
+    return message.SerializePartialToString(deterministic=True)
+
+
+def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
+    """Remove the fields that `kind` lacks, unless the marks say that one differs from its default."""
+    if (message := _parse_marked(kind, value)) is None:
+        return value
+    for _, inner in python_messages(message):
+        marks, declared = marks_of(inner), inner.DESCRIPTOR.fields_by_number
+        added = sent_fields(inner).difference(declared)
+        if marks is None or not added or not marks.HasField("non_default"):
+            continue
+        if added.intersection(marks.non_default.numbers):
+            return value
+        kept = message_class(inner.DESCRIPTOR)()  # `DiscardUnknownFields` would also change the messages inside.
+        FieldMask(paths=[field.name for field, _ in inner.ListFields()]).MergeMessage(inner, kept)
+        for numbers in (marks.null_fields, marks.empty_fields):
+            numbers[:] = [each for each in numbers if each in declared]
+        add_marks(kept, marks)
+        inner.CopyFrom(kept)
+    return message.SerializePartialToString(deterministic=True)
+
+
+def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
+    """Return whether two payloads are equal, apart from fields that one lacks and that have their defaults."""
+    if stored == sent:
+        return True
+    first, second = _parse_marked(kind, stored), _parse_marked(kind, sent)
+    if first is not None and second is not None:
+        for (_, one), (_, other) in zip(python_messages(first), python_messages(second), strict=False):
+            if not (_drop_defaults(one, other) and _drop_defaults(other, one)):
+                return False
+        stored, sent = (each.SerializePartialToString(deterministic=True) for each in (first, second))
+    if comparable(kind, stored) == comparable(kind, sent):
+        return True
+    return len({comparable(kind, without_added_defaults(kind, each)) for each in (stored, sent)}) == 1
+
+
+def _drop_defaults(message: Any, other: Message) -> bool:
+    """Clear the declared fields that `other` omits. Return False if it omits a field that differs from its default."""
+    marks = marks_of(message)
+    if marks is None or not marks.HasField("non_default") or marks_of(other) is None:
+        return True
+    omitted = sent_fields(message) - sent_fields(other)
+    for field in message.DESCRIPTOR.fields:
+        if field.number in omitted:
+            message.ClearField(field.name)
+    return omitted.isdisjoint(marks.non_default.numbers)
+
+
+def _parse_marked(kind: Descriptor, value: bytes) -> Message | None:
+    try:
+        return message_class(kind).FromString(value) if may_have_marks(value) else None
+    except DecodeError:
+        return None

@@ -1,0 +1,256 @@
+"""A saga survives edits of its payload classes, and a repeated request never runs twice."""
+
+from dataclasses import dataclass, field, make_dataclass
+from datetime import timedelta
+
+import pytest
+from pydantic import BaseModel, Field, create_model, field_validator
+
+from amends import Saga, errors
+from amends._client.start_requests import StoredStart, start_request
+from amends._definition.payloads import Reading, from_message, message_class, to_message
+from amends.testing import Rehearsal, run
+from amends.v1 import code_changes_pb2
+from tests.sdk.definition.functions.stage import Cli, Grpcurl, Stage, numbers
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+MINUTE = timedelta(minutes=1)
+
+
+def release(name, *fields, **members):
+    """Return a dataclass in a module of its own."""
+    cls = make_dataclass(name, fields, namespace=members)
+    cls.__module__ = f"release{next(numbers)}"
+    return cls
+
+
+def read_as(cls, value):
+    data = to_message(type(value), value).SerializeToString()
+    return from_message(cls, message_class(cls).FromString(data), Reading.ACTION)
+
+
+def waiting(input_class, signal_class, name="order"):
+    saga = Saga(name, input=input_class)
+    saga.wait_for("approval", signal_class, timeout=MINUTE)
+    return saga
+
+
+def rehearse(scenario, *services):
+    async def main():
+        async with Rehearsal({"stage": services} if services else {}) as rehearsal:
+            await scenario(rehearsal)
+
+    run(main)
+
+
+@dataclass(frozen=True)
+class Wrapping:
+    colour: str | None = "red"
+
+
+ADDED = {
+    "string": (str, {"default": "EUR"}, "JPY"),
+    "zero": (int, {"default": 0}, 1),
+    "none": (str | None, {"default": None}, ""),
+    "not none": (str | None, {"default": "EUR"}, None),
+    "empty": (list[str], {"default_factory": list}, ["gift"]),
+    "not empty": (tuple[str, ...], {"default": ("gift",)}, ()),
+    "map": (dict[str, int], {"default_factory": lambda: {"a": 1}}, {"b": 1}),
+    "class": (Wrapping, {"default": Wrapping()}, Wrapping(None)),
+    "redacted": (str, {"default": "none", "repr": False}, "secret"),
+}
+
+
+@pytest.fixture(params=[*ADDED, "nested", "model"])
+def edit(request):
+    """A value, its equal in an edited and renamed class, and two values that differ from it."""
+    hint, options, other = ADDED.get(request.param, ADDED["string"])
+    old, new = release("Order", ("amount", int)), release("Purchase", ("amount", int), ("more", hint, field(**options)))
+    if request.param == "model":
+        new = create_model(f"Model{next(numbers)}", amount=(int, ...), more=(str, "EUR"))
+        return old(5), new(amount=5, more="EUR"), [new(amount=6), new(amount=5, more=other)]
+    if request.param == "nested":
+        cart, basket = release("Cart", ("lines", dict[str, old])), release("Basket", ("lines", dict[str, new]))
+        return cart({"a": old(5)}), basket({"a": new(5)}), [basket({"a": new(6)}), basket({"a": new(5, other)})]
+    return old(5), new(5), [new(6), new(5, other)]
+
+
+def test_a_repeated_start_or_signal_is_recognised_and_a_different_one_is_refused(edit):
+    first, same, different = edit
+    old, new = waiting(type(first), type(first)), waiting(type(same), type(same))
+
+    async def scenario(rehearsal):
+        client = rehearsal.client
+        await client.start(old, first, saga_id="s")
+        await client.signal("s", "approval", first)
+        await client.signal("s", "approval", same)
+        for saga in ("order", new):
+            await client.start(saga, same, saga_id="s")
+            row = StoredStart.encode(saga, start_request(saga, same, "s", None, None))
+            await client.start_stored(StoredStart(row), MINUTE)
+            for each in different:
+                with pytest.raises(errors.SagaIdInUseError, match="Another id would run the steps again"):
+                    await client.start(saga, each, saga_id="s")
+                with pytest.raises(errors.SignalConflictError):
+                    await client.signal("s", "approval", each)
+
+    rehearse(scenario)
+
+
+def test_a_reverted_release_repeats_a_start_and_a_signal(edit):
+    same, first, different = edit
+    old, new = waiting(type(same), type(same)), waiting(type(first), type(first))
+
+    async def scenario(rehearsal):
+        client = rehearsal.client
+        await client.start(new, first, saga_id="s")
+        await client.start(old, same, saga_id="s")
+        await client.signal("s", "approval", first)
+        await client.signal("s", "approval", same)
+        await client.start(new, different[1], saga_id="other")
+        with pytest.raises(errors.SagaIdInUseError):
+            await client.start(old, same, saga_id="other")
+
+    rehearse(scenario)
+
+
+@pytest.mark.parametrize("sender", [Cli, Grpcurl])
+def test_a_start_from_json_is_repeated_with_the_added_default(sender):
+    old, new = release("Order", ("amount", int)), release("Order", ("amount", int), ("currency", str, "EUR"))
+
+    async def scenario(rehearsal):
+        await rehearsal.client.start(waiting(old, old), old(5), saga_id="s")
+        for text in ('{"amount": 5}', '{"amount": 5, "currency": "EUR"}'):
+            assert not (await Stage().start(rehearsal, waiting(new, old), sender(text))).started
+
+    rehearse(scenario)
+
+
+def test_a_signal_of_another_class_needs_a_declaration_but_a_moved_one_does_not():
+    approve, moved, reject = (release(name, ("by", str)) for name in ("Approve", "Approve", "Reject"))
+    waiting(approve, reject, name="another")
+
+    async def scenario(rehearsal):
+        handle = await rehearsal.client.start(waiting(approve, approve), approve("a"))
+        with pytest.raises(errors.InvalidRequestError, match="waits for a"):
+            await handle.signal("approval", reject("b"))
+        await handle.signal("approval", moved("b"))
+        assert await handle.step_response("approval", moved) == moved("b")
+
+    rehearse(scenario)
+
+
+def test_an_output_is_read_as_its_renamed_class_but_not_as_an_unrelated_one():
+    old, new = release("Receipt", ("amount", int)), release("Invoice", ("amount", int), ("currency", str, "EUR"))
+    stage = Stage()
+    saga = Saga("order", input=old, output=old)
+    saga.output(old)(amount=saga.pivot("pay", stage.step("pay", old, old, old(5))(saga.input)).response.amount)
+
+    async def scenario(rehearsal):
+        client = rehearsal.client
+        await client.run(saga, old(5), saga_id="s")
+        assert await client.handle("order", "s", output=new).result() == new(5)
+        for name, output in (("another", new), ("order", Wrapping)):
+            with pytest.raises(errors.UnreadableAnswerError):
+                await client.handle(name, "s", output=output).result()
+
+    rehearse(scenario, stage.service)
+
+
+def test_a_renamed_member_of_a_union_keeps_its_stored_name():
+    card, renamed = release("Card", ("token", str)), release("CreditCard", ("token", str), __amends_name__="Card")
+    old, new = release("Pay", ("by", card | int)), release("Pay", ("by", renamed | int))
+    assert read_as(new, old(card("t"))) == new(renamed("t"))
+    assert read_as(old, new(renamed("t"))) == old(card("t"))
+
+
+def strip(self):
+    if not self.number.startswith("ORD-"):
+        raise ValueError("no prefix")
+    self.number = self.number[4:]
+
+
+def strip_and_log(self):
+    repr(self.amount)
+    strip(self)
+
+
+def limit(self):
+    self.number = self.number.removeprefix("ORD-")
+    if self.amount > 100:
+        raise ValueError("too much")
+
+
+def order(hook, version):
+    return release("Order", ("number", str), ("amount", int), __post_init__=hook, __amends_version__=version)
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 1), (None, 1), (1, None), (3, 3)])
+@pytest.mark.parametrize("number", ["7", "ORD-7"])
+def test_an_edited_validator_of_the_same_version_leaves_a_value_as_it_is(before, after, number):
+    assert read_as(order(strip_and_log, after), order(strip, before)(f"ORD-{number}", 5)).number == number
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (None, 2), (None, None), (2, 1)])
+def test_a_stricter_validator_of_another_version_applies(before, after):
+    old, new = order(strip, before), order(limit, after)
+    assert read_as(new, old("ORD-7", 5)).number == "7"
+    with pytest.raises(errors.UnreadablePayloadError, match="too much"):
+        read_as(new, old("ORD-7", 500))
+
+
+class Lenient(BaseModel):
+    number: str
+    amount: int = 1
+    email: str = "a@b"
+
+    @field_validator("number")
+    @classmethod
+    def without_prefix(cls, value):
+        if not value.startswith("ORD-"):
+            raise ValueError("no prefix")
+        return value[4:]
+
+
+class Strict(Lenient):
+    __amends_version__ = 1
+
+    amount: int = Field(default=1, le=100)
+
+    @field_validator("email")
+    @classmethod
+    def has_domain(cls, value):
+        if "@" not in value:
+            raise ValueError("no domain")
+        return value
+
+
+def test_constraints_and_validators_of_other_fields_apply_within_a_version():
+    assert read_as(Strict, Lenient(number="ORD-7", amount=5)).number == "7"
+    for name, value in (("amount", 500), ("email", "a")):
+        with pytest.raises(errors.UnreadablePayloadError, match=name):
+            read_as(Strict, Lenient(number="ORD-7", **{name: value}))
+
+
+def test_a_version_does_not_excuse_a_sender_without_validators():
+    plain = create_model("Plain", number=(str, ...), amount=(int, ...))
+    with pytest.raises(errors.UnreadablePayloadError, match="too much"):
+        read_as(order(limit, 1), plain(number="7", amount=500))
+
+
+def test_the_descriptor_has_the_version():
+    assert message_class(Strict).DESCRIPTOR.GetOptions().Extensions[code_changes_pb2.validator_version] == 1
+
+
+@pytest.mark.parametrize(
+    "cls",
+    [
+        *(order(strip, version) for version in (0, "1", True, 2**31)),
+        release("Order", ("__amends_version__", int, 1)),
+        release("Order", __amends_name__="shop.Order"),
+    ],
+)
+def test_an_invalid_declaration_is_refused(cls):
+    with pytest.raises(errors.DefinitionError, match=r"Order\.__amends_"):
+        message_class(cls)
