@@ -53,6 +53,7 @@ class Line(NamedTuple):
 
     is_action: bool
     method: str
+    code_versions: frozenset[str] | None = None
 
 
 @dataclass(slots=True)

@@ -239,7 +239,7 @@ class GrpcParticipants:
             request.participant,
             find,
             key=request.key,
-            line=Line(request.direction is Direction.ACTION, request.method),
+            line=Line(request.direction is Direction.ACTION, request.method, request.code_versions),
             timeout_s=request.queue_time_left_us(queued_us, self._clock.now()) / 1e6,
             since=request.step_time,
         )

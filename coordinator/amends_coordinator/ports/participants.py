@@ -58,6 +58,11 @@ class CallRequest(NamedTuple):
     barrier: BarrierTerms = NO_TERMS
     code_versions: frozenset[str] | None = None
 
+    def queue_time_left_us(self, queued_us: int, now: Instant) -> int:
+        """Return how much longer the call may wait for a slot."""
+        left_us = (self.timeout_us if self.max_queue_wait_us is None else self.max_queue_wait_us) - queued_us
+        return max(0, left_us if self.saga_deadline_time is None else min(left_us, self.saga_deadline_time - now))
+
 
 def capable_instances(instances: Sequence[InstanceRow], code_versions: frozenset[str] | None) -> Sequence[InstanceRow]:
     """Keep the instances at whose address only these versions run. A load balancer may pick any instance there."""
@@ -65,11 +70,6 @@ def capable_instances(instances: Sequence[InstanceRow], code_versions: frozenset
         return instances
     excluded = {each.address for each in instances if each.code_version not in code_versions}
     return [each for each in instances if each.address not in excluded] if excluded else instances
-
-    def queue_time_left_us(self, queued_us: int, now: Instant) -> int:
-        """Return how much longer the call may wait for a slot."""
-        left_us = (self.timeout_us if self.max_queue_wait_us is None else self.max_queue_wait_us) - queued_us
-        return max(0, left_us if self.saga_deadline_time is None else min(left_us, self.saga_deadline_time - now))
 
 
 class Participants(Protocol):
