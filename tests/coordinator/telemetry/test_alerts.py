@@ -91,6 +91,13 @@ def test_dashboard_queries_and_prometheus_config_are_valid(tmp_path: Path) -> No
     promtool("check", "config", str(DEPLOY / "prometheus.yaml"))
 
 
+def test_dashboard_tiles_show_only_current_values() -> None:
+    """The last value of a range would outlive a dead coordinator."""
+    panels = json.loads((DEPLOY / "grafana" / "amends.json").read_text())["panels"]
+    targets = [target for panel in panels if panel["type"] == "stat" for target in panel["targets"]]
+    assert {(target.get("instant"), target.get("range")) for target in targets} == {(True, False)}
+
+
 def faults(query: str, page: Samples) -> Iterator[str]:
     """Yield the series, labels and values that a query uses but the coordinator does not export."""
     wanted = query_terms(query)
