@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
-from amends.v1.saga_definition_pb2 import Call
+from amends.v1.saga_definition_pb2 import Call, Step
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.principals import Role
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.definitions.client_driven import EFFECT_METHOD
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.fields import is_map
+from amends_coordinator.definitions.validation.counts import require_step_count
 from amends_coordinator.ports.ledger.defaults import OPERATOR
 
 if TYPE_CHECKING:
@@ -96,11 +97,15 @@ def require_calls(principal: Principal, request: Message) -> None:
 
 
 def _methods(message: Message) -> Iterator[str]:
-    if isinstance(message, Call) and message.method:
-        yield message.method
+    if isinstance(message, Call):  # It holds no other call.
+        yield from filter(None, [message.method])
+        return
     for field, value in message.ListFields():
         if field.message_type is not None and field.message_type.file.package == "amends.v1" and not is_map(field):
-            for item in [value] if isinstance(value, Message) else value:
+            items = [value] if isinstance(value, Message) else value
+            if isinstance(items[0], Step):
+                require_step_count(len(items))
+            for item in items:
                 yield from _methods(item)
 
 

@@ -11,7 +11,7 @@ from amends_coordinator.core import text
 from amends_coordinator.core.model import client, plan, saga
 from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
-from amends_coordinator.definitions.validation import durations, flow, step_order
+from amends_coordinator.definitions.validation import counts, durations, flow, step_order
 from amends_coordinator.engine import client_driven
 from amends_coordinator.engine.memory import responses, size_limits
 from amends_coordinator.engine.settings import EngineSettings
@@ -43,6 +43,7 @@ LIMITS = {
     "Levels of a JSON value in a Python payload": [payload_json.MAX_DEPTH],
     "Steps": [step_order.MAX_STEPS],
     "Size without descriptors": [response_size.DEFINITION_LIMIT_BYTES],
+    "Entries in all lists, including those of descriptors": [counts.MAX_ENTRIES],
     "Items of a fan-out": [plan.MAX_ITEMS],
     "Concurrency of a fan-out": [flow.MAX_CONCURRENCY],
     "Characters in a fan-out's name": [flow.LONGEST_FAN_OUT_NAME],

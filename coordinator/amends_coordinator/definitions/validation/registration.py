@@ -25,6 +25,7 @@ from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, re
 from amends_coordinator.definitions.errors import (
     DescriptorError,
     InvalidDefinitionError,
+    Violation,
     ViolationList,
     quote,
 )
@@ -44,6 +45,7 @@ from amends_coordinator.definitions.protobuf.participant_types import (
 )
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.protobuf.type_index import TypeIndex
+from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries, require_step_count
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
     LONG_BUDGET,
@@ -99,6 +101,7 @@ def resolve(
     Raises:
         InvalidDefinitionError: Lists every violation.
     """
+    require_step_count(len(definition.steps), len(definition.on_compensated))
     # What `may_serve` allows is not part of the cache's key.
     has_grants = any(isinstance(each, TypeSource) and each.may_serve for each in announced)
     resolver = _resolve if has_grants else _resolve_cached
@@ -117,6 +120,8 @@ def _cache_key(definition: pb.SagaDefinition, announced: AnnouncedTypes, **optio
 def _resolve(
     definition: pb.SagaDefinition, announced: AnnouncedTypes, *, steps_required: bool, templates_used: bool
 ) -> pb.SagaDefinition:
+    if has_too_many_entries(definition):
+        raise InvalidDefinitionError((Violation("definition", TOO_MANY_ENTRIES),))
     resolved = pb.SagaDefinition()
     resolved.CopyFrom(definition)
     resolved.ClearField("version")

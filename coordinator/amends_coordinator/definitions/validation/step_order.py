@@ -55,10 +55,6 @@ class StepOrder:
 
 def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> StepOrder:
     """Check the steps' names and their order, and fill in `kind` and `after`."""
-    count = len(definition.steps) + len(definition.on_compensated)
-    if count > MAX_STEPS:
-        also = ", including on_compensated" if definition.on_compensated else ""
-        violations.add("steps", f"a saga must have 1 to 64 steps{also}, got {count}")
     first_use: dict[str, str] = {}
     for path, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
         for index, step in enumerate(steps):

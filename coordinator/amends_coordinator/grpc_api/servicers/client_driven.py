@@ -32,6 +32,7 @@ from amends_coordinator.definitions.client_driven import (
 )
 from amends_coordinator.definitions.compiled import calls_of
 from amends_coordinator.definitions.errors import InvalidDefinitionError
+from amends_coordinator.definitions.validation.counts import MAX_ENTRIES, TOO_MANY_ENTRIES, require_step_count
 from amends_coordinator.definitions.validation.step_order import STEP_NAME
 from amends_coordinator.engine.watch import WAIT_STATES
 from amends_coordinator.grpc_api import mapping
@@ -315,6 +316,7 @@ class ClientDrivenService:
         return tuple(replace(step, traceparent=caller) for step in steps) if caller else steps
 
     def _check_commit_steps(self, checks: Checks, request: pb.CommitSagaRequest) -> None:
+        require_step_count(len(request.steps))
         for index, step in enumerate(request.steps):
             self._check_step(checks, step, f"steps[{index}].", readable=None)
             if step.kind not in _COMMIT_KINDS:
@@ -328,6 +330,9 @@ class ClientDrivenService:
         for direction, call in calls_of(step):
             path = f"{prefix}{direction.lower()}.request"
             checks.size(f"{path}.literals", len(call.request.literals.value), limit_bytes=self._limit_bytes)
+            if len(call.request.bindings) > MAX_ENTRIES:
+                checks.fault(path, TOO_MANY_ENTRIES)
+                continue
             for index, binding in enumerate(call.request.bindings):
                 source = binding.step_request.step or binding.step_response.step
                 if source and readable not in (None, source):

@@ -12,6 +12,7 @@ from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.definitions.errors import DescriptorError, Violation
+from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries
 from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.engine.registry.errors import (
     UnclearServicesError,
@@ -134,6 +135,8 @@ class RegistryService:
         )
         if descriptors is not None:
             checks.size("descriptors", descriptors.ByteSize(), limit_bytes=self._payload_limit_bytes)
+            if has_too_many_entries(descriptors):
+                checks.fault("descriptors", TOO_MANY_ENTRIES)
         checks.size("payload_classes", request.payload_classes.ByteSize(), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         return announcement
