@@ -90,7 +90,7 @@ class LoopThread(Runner):
 
     def __init__(self) -> None:
         super().__init__(asyncio.SelectorEventLoop())
-        self._loop.set_default_executor(ThreadPool(thread_name_prefix="amends-client"))
+        self._loop.set_default_executor(ThreadPool(32, thread_name_prefix="amends-client"))
         self._loop.set_exception_handler(handle_loop_error)
         self._thread = threading.Thread(target=self._loop.run_forever, name="amends-client", daemon=True)
         self._thread.start()

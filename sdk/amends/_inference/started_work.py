@@ -12,7 +12,6 @@ import inspect
 import site
 import socket
 import sys
-from abc import ABC, abstractmethod
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar
@@ -21,6 +20,8 @@ from multiprocessing.pool import ThreadPool
 from threading import Thread, current_thread
 from types import FrameType, MethodType
 from typing import TYPE_CHECKING, Any, Protocol
+
+from amends._shared.threads import ThreadPool as OwnPool
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
@@ -46,23 +47,11 @@ class Follower(Protocol):
         ...
 
 
-class CustomPool(ThreadPoolExecutor, ABC):
-    """The base class of a pool with threads of its own, whose calls are followed like those of a standard pool."""
-
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """See `concurrent.futures.Executor`."""
-        return self.enqueue(partial(fn, *args, **kwargs))
-
-    @abstractmethod
-    def enqueue(self, job: Callable[[], object]) -> Future[Any]:
-        """Run a job in one of the pool's threads."""
-
-
 def follow_threads(is_followed: Callable[[], object], follow: Follower) -> None:
     """From now on, call `follow` for each thread or pool call that starts while `is_followed()`. Call this once."""
     # A type checker takes methods for constants.
     Thread.start = _following_start(Thread.start, is_followed, follow)  # type: ignore[method-assign,assignment]
-    for pool, names in ((ThreadPoolExecutor, ("submit",)), (CustomPool, ("submit",)), (ThreadPool, _POOL_METHODS)):
+    for pool, names in ((ThreadPoolExecutor, ("submit",)), (OwnPool, ("submit",)), (ThreadPool, _POOL_METHODS)):
         for name in names:
             setattr(pool, name, _following_submit(getattr(pool, name), is_followed, follow))
 

@@ -6,45 +6,92 @@ import asyncio
 import contextvars
 import os
 import threading
+import weakref
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, InvalidStateError, ThreadPoolExecutor
+from contextlib import suppress
 from functools import cache, partial
-from typing import ParamSpec, TypeVar
+from queue import Empty, SimpleQueue
+from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_Jobs: TypeAlias = "SimpleQueue[tuple[Future[Any], Callable[[], object]] | None]"
 
 
 class ThreadPool(ThreadPoolExecutor):
-    """Python closes every pool when the main thread ends, before an embedded coordinator can finish its calls.
+    """Runs jobs in daemon threads. It is a `ThreadPoolExecutor` only because asyncio demands that of its default.
 
-    From then on, this pool runs each function in a new thread.
+    Python closes every standard pool when the main thread ends, before an embedded coordinator can finish its calls.
+    It also joins their threads, so one slow handler would keep the process alive.
+
+    Args:
+        max_workers: The most threads.
+        thread_name_prefix: The start of their names.
+        unfinished: Holds the future of each job until it is done, for `abandon`. Pools may share it.
     """
 
-    _closed = False
+    def __init__(self, max_workers: int, thread_name_prefix: str, unfinished: set[Future[Any]] | None = None) -> None:
+        self._limit, self._prefix, self._unfinished = max_workers, thread_name_prefix, unfinished
+        self._jobs: _Jobs = SimpleQueue()
+        self._idle, self._lock = threading.Semaphore(0), threading.Lock()
+        self._closed = False
+        self._workers: list[threading.Thread] = []
+        weakref.finalize(self, self._jobs.put, None).atexit = False  # The threads of an unreferenced pool end.
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        try:
-            return super().submit(fn, *args, **kwargs)
-        except RuntimeError as error:
-            # "can't start new thread" leaves the function queued, so running it here would run it twice.
-            if self._closed or "shutdown" not in str(error):
-                raise
         future: Future[T] = Future()
-
-        def run() -> None:
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(fn(*args, **kwargs))
-                except BaseException as error:  # noqa: BLE001 - the future's owner gets it
-                    future.set_exception(error)
-
-        threading.Thread(target=run, name="amends-at-exit", daemon=True).start()
+        with self._lock:
+            if self._closed:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            if not self._idle.acquire(blocking=False) and len(self._workers) < self._limit:
+                name = f"{self._prefix}_{len(self._workers)}"
+                worker = threading.Thread(target=_worker, args=(self._jobs, self._idle), name=name, daemon=True)
+                worker.start()  # If this fails, the job must not be queued.
+                self._workers.append(worker)
+            if self._unfinished is not None:
+                self._unfinished.add(future)
+                future.add_done_callback(self._unfinished.discard)
+            self._jobs.put((future, partial(fn, *args, **kwargs)))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        self._closed = True
-        super().shutdown(wait, cancel_futures=cancel_futures)
+        with self._lock, suppress(Empty):
+            self._closed = True
+            while cancel_futures:
+                if (job := self._jobs.get_nowait()) is not None:
+                    job[0].cancel()
+        self._jobs.put(None)
+        for worker in self._workers if wait else ():
+            worker.join()
+
+
+def abandon(unfinished: set[Future[Any]]) -> None:
+    """Raise `CancelledError` in whatever waits for these jobs. Their threads go on, and their results are dropped."""
+    for future in unfinished.copy():
+        if not future.cancel():
+            with suppress(InvalidStateError):  # It has just finished.
+                future.set_exception(CancelledError())
+
+
+def _worker(jobs: _Jobs, idle: threading.Semaphore) -> None:
+    while (job := jobs.get()) is not None:
+        with suppress(InvalidStateError):  # The job was abandoned.
+            _run(*job)
+        del job
+        idle.release()
+    jobs.put(None)  # for the next thread
+
+
+def _run(future: Future[Any], function: Callable[[], object]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            result = function()
+        except BaseException as error:  # noqa: BLE001 - the future's owner gets it
+            future.set_exception(error)
+            del future, function  # The traceback holds this frame, which would make a reference cycle.
+        else:
+            future.set_result(result)
 
 
 class SharedPool(ThreadPool):

@@ -11,13 +11,16 @@ import contextlib
 import logging
 import signal
 from collections.abc import Generator, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Protocol, Self
+from functools import partial
+from typing import Any, Protocol, Self
 
 import grpc
 
 from amends._connection.channel import AnyCredentials
 from amends._definition.payloads.declarations import payload_classes
+from amends._shared.threads import ThreadPool, abandon
 from amends._shared.tls.files import METADATA_OPTIONS
 from amends._shared.tracing import outside_trace
 from amends.participant import _arguments as arguments
@@ -88,7 +91,7 @@ class ParticipantServer:
         stop_grace_s: Seconds that running calls get to finish at shutdown.
         threads: The size of the thread pool for sync (`def`) handlers, which must be unary. Further steps wait at
             the coordinator. A thread cannot be cancelled, so give blocking calls a timeout from
-            `current_step().time_remaining()`; a stuck handler keeps the process from exiting.
+            `current_step().time_remaining()`. The process may exit while a handler outlasts `stop_grace_s`.
         interceptors: Your interceptors, outermost first. They see messages and health checks, and see a rejection as an
             abort. `current_step()` is not available in them. Their exceptions are reported like a handler's.
         credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
@@ -138,6 +141,7 @@ class ParticipantServer:
         self._call_streams, self._exception_details = call_streams, exception_details
         self._services: dict[str, ServedService] = {}
         self._running: _Running | None = None
+        self._thread_jobs: set[Future[Any]] = set()
         self._lifecycle_lock = asyncio.Lock()
 
     @property
@@ -236,7 +240,7 @@ class ParticipantServer:
         calls = StepCalls(
             self._name, capacity=self._capacity, in_flight=in_flight, threads=self._threads, exception_details=details
         )
-        threads = HandlerThreads(self._threads)
+        threads = HandlerThreads(self._threads, pool_class=partial(ThreadPool, unfinished=self._thread_jobs))
         masking = ErrorMaskingInterceptor(self._name, exception_details=details)
         interceptors = (masking, *self._interceptors) if self._interceptors else ()
         served = ServedCalls(calls, services=self._services.values(), threads=threads)
@@ -293,6 +297,7 @@ class ParticipantServer:
         if not await running.in_flight.wait_idle(CLEAN_UP_S):
             log.warning("participant %s stops with %d calls that did not end", self._name, running.in_flight.count)
         running.threads.close()
+        abandon(self._thread_jobs)  # Otherwise `asyncio.run` would wait for the tasks of these calls.
         await running.registration.deregister()
         log.info("participant %s stopped", self._name)
 

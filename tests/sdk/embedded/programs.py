@@ -82,5 +82,38 @@ def interrupt(url):
     amends.embedded_sync(url, services=[service]).run(saga, Order(), saga_id="interrupted")
 
 
+def interrupt_stuck_step(url, form):
+    """Get Ctrl-C during a step that never returns."""
+    service, settings = amends.Service("embedded.Stuck"), {"stop_grace_s": 0.1}
+
+    def hang(order: Order) -> None:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        threading.Event().wait()
+
+    async def hang_in_thread(order: Order) -> None:
+        await asyncio.to_thread(hang, order)
+
+    saga = amends.Saga("stuck", input=Order)
+    saga.pivot("hang", service.step(hang_in_thread if form == "to_thread" else hang)(saga.input))
+
+    async def embed():
+        async with amends.embedded(url, services=[service], settings=settings) as client:
+            await client.run(saga, Order())
+
+    async def serve():
+        async with amends.embedded(url, settings=settings) as client:
+            server = amends.ParticipantServer("stuck", coordinator=client.target, **settings)
+            server.add(service)
+            await server.start()
+            await server.announced()
+            await asyncio.gather(server.serve(), client.start(saga, Order()))
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    if form in {"sync", "to_thread"}:
+        amends.embedded_sync(url, services=[service], settings=settings).run(saga, Order())
+    else:
+        asyncio.run(serve() if form == "server" else embed())
+
+
 if __name__ == "__main__":
-    globals()[sys.argv[1]](sys.argv[2])
+    globals()[sys.argv[1]](*sys.argv[2:])

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 FRAMES_SHOWN = 4
 
-POOL_MODULES = ("concurrent.futures.thread", "amends.testing._runtime.daemon_pool")
+POOL_MODULES = ("concurrent.futures.thread", "amends._shared.threads")
 
 WATCHDOG = "amends-watchdog"
 """The name of the threads that only watch a run."""
