@@ -1,18 +1,36 @@
 """Releases the sagas of a node that stops or was fenced.
 
-Only an interrupted saga is written: it loses its owner and becomes due. An unloaded saga keeps its row and due time.
-It counts as unowned once its node is marked as released, and so does a saga that is paused after a restore.
+Only an interrupted or corrupt saga is written: it loses its owner and becomes due. An unloaded saga keeps its row and
+due time. It counts as unowned once its node is marked as released, and so does a saga that is paused after a restore.
 
 A release reads the node's sagas in pages, newest first. Each page has its own transaction and is idempotent.
 """
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import and_, bindparam, case, exists, false, func, or_, select, text, true, tuple_, update
+from sqlalchemy import (
+    and_,
+    bindparam,
+    case,
+    exists,
+    false,
+    func,
+    literal,
+    or_,
+    select,
+    text,
+    true,
+    tuple_,
+    union_all,
+    update,
+)
 
+from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import IntentState, SagaState
+from amends_coordinator.ledger.sql.instants import text_to_instant
 from amends_coordinator.ledger.sql.membership import IS_IN_FLIGHT, SLICE, lock_sagas
 from amends_coordinator.ledger.sql.schema import PAUSED_TIME, UNFINISHED, intent, node, saga
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
@@ -20,26 +38,51 @@ from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from sqlalchemy import Connection, Row
+    from sqlalchemy import ColumnElement, Connection, Row
 
-_GROUPS = {
+_STATES = sorted(state.value for state in SagaState)
+_other = saga.alias("other").c
+_BETWEEN_STATES = (
+    _other.state < _STATES[0],
+    *(and_(_other.state > low, _other.state < high) for low, high in pairwise(_STATES)),
+    _other.state > _STATES[-1],
+)
+"""Where the index has corrupt states. NOT IN would read every saga."""
+
+_GROUPS: Mapping[SagaState | None, ColumnElement[bool]] = {
     **{state: saga.c.state == state.value for state in SagaState if not state.ended},
     **{state: and_(saga.c.state == state.value, text(UNFINISHED)) for state in SagaState if state.ended},
+    None: saga.c.id.in_(union_all(*(select(_other.id).where(gap) for gap in _BETWEEN_STATES))),
 }
-"""The sagas with work left. An index returns each group in the order of creation."""
+"""The sagas with work left. An index returns each state in the order of creation. None stands for corrupt states."""
 
 _IS_UNDECIDED = func.substr(saga.c.written_by, 1, func.length(saga.c.owner) + 1) != saga.c.owner + ":"
 """The owner claimed the saga and wrote no decision. Loading or deciding it may have crashed the node."""
 
-_HAS_INTERRUPTED_INTENT = exists().where(
-    intent.c.saga_id == saga.c.id,
+_LAST_TIME = text_to_instant("9999-12-31 23:59:59.999999")
+"""A corrupt time that sorts after this one would never come."""
+
+_HAS_UNKNOWN_OWNER = saga.c.owner.not_in(select(node.c.node_id))
+"""The owner is corrupt, so every release takes the saga."""
+
+_IS_CORRUPT = or_(saga.c.state.not_in(_STATES), saga.c.due_time > _LAST_TIME, saga.c.goes_first.not_in([True, False]))
+"""No claim might ever load the saga, and only a load opens its dead letter."""
+
+_IS_INTERRUPTED_INTENT = and_(
     or_(intent.c.state == IntentState.PENDING.value, intent.c.state == IntentState.WAITING.value),
     # A timer that was set after the saga's last write shows that the clock went back. See `core.future_times`.
-    or_(IS_IN_FLIGHT, intent.c.updated_time > saga.c.updated_time),
+    or_(IS_IN_FLIGHT, intent.c.updated_time > saga.c.updated_time, intent.c.next_attempt_time > _LAST_TIME),
 )
-_IS_INTERRUPTED = case((or_(_IS_UNDECIDED, _HAS_INTERRUPTED_INTENT), true()), else_=false())
+_HAS_INTERRUPTED_INTENT = exists().where(
+    intent.c.saga_id == saga.c.id,
+    or_(_IS_INTERRUPTED_INTENT, intent.c.state.not_in([state.value for state in IntentState])),
+)
+_IS_INTERRUPTED = case((or_(_IS_UNDECIDED, _IS_CORRUPT, _HAS_INTERRUPTED_INTENT), true()), else_=false())
 
-_RELEASED = {"owner": None, "goes_first": True, "due_time": saga.c.updated_time, "version": saga.c.version + 1}
+_LAST_WRITE = case(
+    (saga.c.updated_time > _LAST_TIME, literal(Instant(0), saga.c.due_time.type)), else_=saga.c.updated_time
+)
+_RELEASED = {"owner": None, "goes_first": True, "due_time": _LAST_WRITE, "version": saga.c.version + 1}
 """A released saga is due as of its last write, so the oldest are claimed first."""
 
 _CRASHES = case((saga.c.progress_time == saga.c.crash_progress_time, saga.c.crash_count + 1), else_=1)
@@ -60,7 +103,7 @@ class Release(NamedTuple):
 
     owners: Sequence[str]
     crashed: bool
-    last_ids: Mapping[SagaState, str] = dict.fromkeys(_GROUPS, "")
+    last_ids: Mapping[SagaState | None, str] = dict.fromkeys(_GROUPS, "")
     skipped: bool = False
 
 
@@ -74,7 +117,7 @@ def release_page(connection: Connection, release: Release) -> Release | None:
     """Release a page of each group, and return what is left. The last page fences the nodes."""
     pages = {state: _page(connection, release.owners, state, last) for state, last in release.last_ids.items()}
     interrupted = [saga_id for page in pages.values() for saga_id, is_interrupted in page if is_interrupted]
-    ids = lock_sagas(connection, saga.c.id.in_(interrupted), saga.c.owner.in_(release.owners)) if interrupted else ()
+    ids = lock_sagas(connection, saga.c.id.in_(interrupted), _is_owned_by(release.owners)) if interrupted else ()
     if ids:
         changes = {**_RELEASED, **(_CRASHED if release.crashed else {})}
         # SQLite copies each row that a statement changes, input included, so each saga gets its own statement.
@@ -89,9 +132,15 @@ def release_page(connection: Connection, release: Release) -> Release | None:
     return None
 
 
-def _page(connection: Connection, owners: Sequence[str], state: SagaState, last_id: str) -> Sequence[Row[str, bool]]:
+def _is_owned_by(owners: Sequence[str]) -> ColumnElement[bool]:
+    return or_(saga.c.owner.in_(owners), _HAS_UNKNOWN_OWNER)
+
+
+def _page(
+    connection: Connection, owners: Sequence[str], state: SagaState | None, last_id: str
+) -> Sequence[Row[str, bool]]:
     """Return each saga's id and whether it was interrupted. No time is fetched, because it may be corrupt."""
-    page = select(saga.c.id, _IS_INTERRUPTED).where(_GROUPS[state], saga.c.owner.in_(owners), PAUSED_TIME.is_(None))
+    page = select(saga.c.id, _IS_INTERRUPTED).where(_GROUPS[state], _is_owned_by(owners), PAUSED_TIME.is_(None))
     if last_id:
         last = saga.alias("last")
         created_time = select(last.c.created_time).where(last.c.id == last_id).scalar_subquery()

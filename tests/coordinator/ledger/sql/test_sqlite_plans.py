@@ -133,6 +133,12 @@ def test_releasing_looks_at_active_sagas_only(tmp_path: Path) -> None:
         assert ("created_time,id)<" in found, "B-TREE" in found) == (bool(last_id), False)
 
 
+def test_finding_corrupt_states_scans_nothing(tmp_path: Path) -> None:
+    release = handover.Release([NODE], crashed=True, last_ids={None: ""})
+    found = plan_for(make_file(tmp_path), partial(handover.release_page, release=release))
+    assert "SCAN" not in found.replace("SCAN node", "")
+
+
 def test_lists_use_an_index_and_sort_nothing(tmp_path: Path) -> None:
     path = make_file(tmp_path)
     for states in (frozenset[SagaState](), frozenset({SagaState.COMMITTED})):
