@@ -17,6 +17,8 @@ class Config:
     """See `amends console --help`."""
 
     coordinator: str
+    reader: str = ""
+    """The address of a read-only server for the same ledger. It is used while no coordinator answers."""
     host: str = "127.0.0.1"
     port: int = DEFAULT_PORT
     public_url: str = ""

@@ -18,7 +18,7 @@ from amends._console.config import Config
 from amends._console.rendering import environment
 from amends._console.security import Sessions
 from amends._operator.connection import Connection
-from amends.errors import UnauthenticatedError
+from amends.errors import CoordinatorUnavailableError, UnauthenticatedError
 from amends.v1.operator_service_pb2 import GetCallerRequest, GetCallerResponse
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
@@ -42,13 +42,14 @@ class Backend:
         self.config, self.sessions, self.templates = config, Sessions(config), environment()
         self.anonymous, self.as_user = connect(""), connect(_token.get)
         self.unmasked = connect(_token.get, reveal=True)
+        self.reader = Connection(config.reader) if config.reader else None
         self.current_steps = LRUCache[tuple[str, int], str](1_000)  # by saga id and write count
         self.jobs: dict[str, Job] = {}
 
     async def aclose(self) -> None:
         for job in list(self.jobs.values()):
             await job.stop()
-        for connection in (self.anonymous, self.as_user, self.unmasked):
+        for connection in filter(None, (self.anonymous, self.as_user, self.unmasked, self.reader)):
             await connection.close()
 
 
@@ -86,6 +87,10 @@ class Visit:
             caller = await api.call(api.operator.GetCaller, GetCallerRequest())
         except UnauthenticatedError:
             return False
+        except CoordinatorUnavailableError:
+            if self.backend.reader is None:
+                raise
+            self.api, caller = self.backend.reader, GetCallerResponse(roles=["viewer"])
         if caller.authenticated and not token:
             return False  # this is the identity of the console's certificate, which visitors must not borrow
         if not caller.authenticated and self.backend.config.requires_sign_in:

@@ -28,7 +28,7 @@ def is_ledger_url(address: str) -> bool:
     return address.lower().startswith(("sqlite", "postgres")) and "://" in address
 
 
-def _is_ledger_alone(address: str) -> bool:
+def is_ledger_alone(address: str) -> bool:
     """Whether this is the URL of a ledger that no application on this machine runs."""
     if not is_ledger_url(address):
         return False
@@ -38,7 +38,7 @@ def _is_ledger_alone(address: str) -> bool:
 
 
 def _note_read_only(address: str) -> str:
-    if _is_ledger_alone(address := clean(address)):
+    if is_ledger_alone(address := clean(address)):
         typer.echo("No application on this machine answers for this ledger, so it is opened read-only.", err=True)
     return address
 
@@ -95,7 +95,7 @@ async def connect(address: str) -> AsyncGenerator[Connection]:
 
     A ledger's URL leads to the application that embeds it. Without one, this process serves the read RPCs itself.
     """
-    if not _is_ledger_alone(address):
+    if not is_ledger_alone(address):
         async with _connect(amends.embedded_address(address) if is_ledger_url(address) else address) as connection:
             yield connection
         return

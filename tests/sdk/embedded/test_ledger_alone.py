@@ -5,13 +5,17 @@ import json
 import shutil
 from pathlib import Path
 
+import httpx
 import pytest
 from typer.testing import CliRunner
 
 import amends
+from amends._console.config import Config
+from amends._console.server import serve_console
+from amends._embedded.ledger_reader import read_ledger
 from amends.cli.app import app
 from tests.sdk.embedded.shop import BOUND, SERVICES, Order, approve, calls, files_in
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, pause
 
 READS = [
     "saga list",
@@ -97,3 +101,20 @@ async def test_encrypted_ledger_needs_its_key(url, tmp_path, monkeypatch):
     assert "AMENDS_ENCRYPTION_KEY_FILE" in (await cli(url, "saga list")).stderr
     monkeypatch.setenv("AMENDS_ENCRYPTION_KEY_FILE", f"{tmp_path}/keys")
     assert "visa" in (await cli(url, "saga get waiting --json")).stdout
+
+
+@pytest.mark.slow
+async def test_console_reads_the_ledger_until_the_application_is_back(url):
+    async with amends.embedded(url, services=SERVICES) as client:
+        await start_waiting(client)
+    async with (
+        read_ledger(url) as reader,
+        serve_console(Config(coordinator=amends.embedded_address(url), reader=reader, port=0)) as console,
+        httpx.AsyncClient(base_url=console, trust_env=False, timeout=60) as http,
+    ):
+        assert (await http.get("/")).status_code == 200
+        page = (await http.get("/sagas/waiting")).text
+        assert ("approval" in page, "/abort" in page) == (True, False)
+        async with amends.embedded(url, services=SERVICES), asyncio.timeout(30):
+            while "/abort" not in (await http.get("/sagas/waiting")).text:
+                await pause()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from contextlib import AsyncExitStack
+from dataclasses import replace
 from importlib.util import find_spec
 from typing import Annotated
 
@@ -13,10 +15,18 @@ import amends
 from amends._connection.channel import check_target
 from amends._console.config import DEFAULT_PORT, Config
 from amends._operator.errors import CommandError
+from amends._shared.formats import escape
 from amends._shared.inputs import variable
-from amends.cli.connection import DEFAULT_COORDINATOR, SET_ADDRESS, Coordinator, credential_options, is_ledger_url
+from amends.cli.connection import (
+    DEFAULT_COORDINATOR,
+    SET_ADDRESS,
+    Coordinator,
+    credential_options,
+    is_ledger_alone,
+    is_ledger_url,
+)
 from amends.cli.options import TRACE_URL, TraceUrl, trimmed
-from amends.errors import CredentialsError, InvalidAddressError
+from amends.errors import CredentialsError, EmbeddedError, InvalidAddressError
 
 
 def has_console_extra() -> bool:
@@ -42,6 +52,7 @@ def console(
     """
     if not has_console_extra():
         raise CommandError('This command needs the console extra. In a checkout, run: pip install ".[console]"')
+    ledger_url = coordinator if is_ledger_alone(coordinator) else ""
     if is_ledger_url(coordinator):
         coordinator = amends.embedded_address(coordinator)
     try:
@@ -57,16 +68,23 @@ def console(
         insecure=insecure,
         credentials=credential_options.get({}),
     )
-    asyncio.run(_serve_until_signal(config))
+    asyncio.run(_serve_until_signal(config, ledger_url))
 
 
-async def _serve_until_signal(config: Config) -> None:
+async def _serve_until_signal(config: Config, ledger_url: str) -> None:
     from amends._console.server import serve_console
+    from amends._embedded.ledger_reader import read_ledger
 
     stopping = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-    async with serve_console(config) as url:
+    async with AsyncExitStack() as stack:
+        if ledger_url:
+            try:
+                config = replace(config, reader=await stack.enter_async_context(read_ledger(ledger_url)))
+            except EmbeddedError as error:
+                typer.echo(f"The console waits for the application: {escape(str(error))}", err=True)
+        url = await stack.enter_async_context(serve_console(config))
         typer.echo(f"listening on {url}")
         await stopping.wait()
 
