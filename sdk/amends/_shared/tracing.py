@@ -29,7 +29,7 @@ def outside_trace() -> AbstractContextManager[None]:
 
 
 def untraced() -> AbstractContextManager[None]:
-    """Leave the current trace, and turn auto-instrumentation off. For shared streams and heartbeats."""
+    """Leave the current trace, and turn auto-instrumentation off. For shared streams, heartbeats and polls."""
     return _attached(_UNTRACED)
 
 

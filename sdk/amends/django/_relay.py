@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from django.db import Error, connections
 
 from amends._shared.threads import ThreadPool
+from amends._shared.tracing import untraced
 from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of
 from amends._storage.barrier.store import DATABASES
 from amends._storage.outbox.errors import OutboxUseError
@@ -95,7 +96,11 @@ class _Database:
         self._thread = ThreadPool(1, thread_name_prefix="amends-outbox")
 
     async def run(self, work: Callable[[RelayStore], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._thread, self._transact, work)
+        def transact() -> T:
+            with untraced():  # Each poll would be a trace.
+                return self._transact(work)
+
+        return await asyncio.get_running_loop().run_in_executor(self._thread, transact)
 
     def explain(self, problem: Exception) -> Exception:
         return explain(problem, self._alias)

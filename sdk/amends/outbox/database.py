@@ -9,6 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 from amends._shared.threads import ThreadPool
+from amends._shared.tracing import untraced
 from amends.barrier.databases import commit_replicated
 from amends.outbox.statements import SessionRelayStore
 from amends.outbox.tables import OUTBOX
@@ -39,11 +40,12 @@ class Database:
         return isinstance(self._sessions, sessionmaker)
 
     async def run(self, work: Callable[[RelayStore], T]) -> T:
-        """Run `work` in one transaction. Database errors propagate."""
+        """Run `work` in one transaction. Database errors propagate. Tracing is off, because a relay polls."""
         if isinstance(self._sessions, async_sessionmaker):
-            async with self._sessions() as session:
-                result: T = await session.run_sync(_transact, work)
-                return result
+            with untraced():
+                async with self._sessions() as session:
+                    result: T = await session.run_sync(_transact, work)
+                    return result
         return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_sync, self._sessions, work)
 
     def explain(self, problem: Exception) -> Exception:
@@ -56,7 +58,7 @@ class Database:
 
     @staticmethod
     def _run_sync(sessions: sessionmaker[Any], work: Callable[[RelayStore], T]) -> T:  # Any: as above
-        with sessions() as session:
+        with untraced(), sessions() as session:
             return _transact(session, work)
 
 

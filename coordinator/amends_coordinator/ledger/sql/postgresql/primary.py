@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 
+from amends._shared.tracing import untraced
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -70,7 +72,7 @@ def connect(options: Mapping[str, Any], *, timeout_s: float, grace_s: float) -> 
 
 def _ask(options: Mapping[str, Any], index: int, answers: queue.SimpleQueue[tuple[int, str | Exception]]) -> None:
     try:
-        with closing(psycopg.connect(**options, autocommit=True)) as connection:
+        with untraced(), closing(psycopg.connect(**options, autocommit=True)) as connection:
             timeline = _timeline(connection)
     except Exception as error:  # noqa: BLE001 - the caller waits for an answer, and reports it
         answers.put((index, error))

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from amends._shared.threads import ThreadPool
+from amends._shared.tracing import untraced
 from amends_coordinator.ledger.sql.connection import unavailable
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 
@@ -94,7 +95,7 @@ class ReadPool:
     def _execute(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
         running.generation = self._generation
         wanted = (running.generation, self._writer and self._writer.server)
-        with self._engine.connect() as connection:
+        with untraced(), self._engine.connect() as connection:
             while connection.info.setdefault("generation", wanted) != wanted:
                 connection.invalidate()  # Its next use takes another connection from the pool, or a new one.
             running.callback = self._dialect.interrupter(connection)

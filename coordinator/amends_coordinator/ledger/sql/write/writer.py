@@ -32,6 +32,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from amends._shared.threads import to_thread
+from amends._shared.tracing import untraced
 from amends_coordinator.ledger.sql.connection import Begin, DataRefusedError, LockWaitError, WriteConnection
 from amends_coordinator.ledger.sql.membership import lock_own_row
 from amends_coordinator.ledger.sql.write.batch import (
@@ -244,7 +245,8 @@ class Writer:
         while self._running or self._decisions or self._tasks or self._reads:
             self._collect(0.0 if self._tasks or self._reads else self._decisions.pause_s(time.monotonic()))
             try:
-                self._work()
+                with untraced():
+                    self._work()
             except Exception as error:  # noqa: BLE001 - a bug must not end the thread and hang every caller
                 _log.exception("ledger writer failed")
                 self._connection.drop()
