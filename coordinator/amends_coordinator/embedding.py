@@ -33,11 +33,13 @@ class Embedding:
 
     Attributes:
         api_address: The `unix:` address that the API listens on instead of a port.
+        cli_address: The address for commands in the log. It survives restarts.
         participant: The application's services. They are already listening.
         stop_participant: Awaited at shutdown, after the engine has drained and before the API closes.
     """
 
     api_address: str
+    cli_address: str = ""
     participant: Announcement
     stop_participant: Callable[[], Awaitable[None]]
 

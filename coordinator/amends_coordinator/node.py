@@ -81,7 +81,8 @@ class Coordinator:
         self._settings, self._clock, self._embedding = settings, clock, embedding
         self._ledger, self._exports = ledger, exports
         self._ledger_is_open = False
-        self._logs = LogTelemetry() if on_event is None else EventFeed(on_event, clock=clock)
+        cli_address = "" if embedding is None else embedding.cli_address
+        self._logs = LogTelemetry(cli_address=cli_address) if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
         lease_us, grants = round(settings.participant_lease_s * _MICROS), security.rules.grants

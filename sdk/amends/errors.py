@@ -205,7 +205,10 @@ class OutputPurgedError(UnreadableAnswerError):
 
 
 class WaitTimeoutError(AmendsError, TimeoutError):
-    """The wait timed out, and the saga keeps running. Wait again with `client.handle(saga, saga_id).wait()`."""
+    """The wait timed out, and the saga keeps running. Wait again with `client.handle(saga, saga_id).wait()`.
+
+    If the saga needs an operator first, the message names its dead letter and the repair command.
+    """
 
 
 class NoStepResponseError(AmendsError):

@@ -1,4 +1,4 @@
-"""Structured logging: outcomes, dead letters and node events at info, every transition at debug.
+"""Structured logging: dead letters at warning, outcomes and node events at info, every transition at debug.
 
 A log line costs as much as a participant call, so the level is checked before fields are built. Payloads and labels are
 never logged.
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TextIO, cast
 
 import structlog
 
+from amends._shared.repair import repair_advice
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
@@ -37,7 +38,8 @@ TEXT_LIMIT = 2_048
 class LogTelemetry:
     """Implements the telemetry port with log lines."""
 
-    def __init__(self, logger: FilteringBoundLogger | None = None) -> None:
+    def __init__(self, logger: FilteringBoundLogger | None = None, *, cli_address: str = "") -> None:
+        self._cli_address = cli_address
         self._log: FilteringBoundLogger = get_logger("amends") if logger is None else logger
         self._debug = self._log.is_enabled_for(logging.DEBUG)
         self._info = self._log.is_enabled_for(logging.INFO)
@@ -78,18 +80,18 @@ class LogTelemetry:
         """Log nothing: `intent_moved` covers it."""
 
     def dead_letter_opened(self, saga: Saga, letter: DeadLetter) -> None:
-        if self._info:
-            self._log.info(
-                names.DEAD_LETTER_OPENED,
-                **_saga_fields(saga),
-                **{
-                    names.DEAD_LETTER_ID: letter.id,
-                    names.STEP: letter.step or "",
-                    names.DIRECTION: letter.direction.value if letter.direction else "",
-                    names.REASON: letter.reason.value,
-                    names.ERROR: letter.last_error[:TEXT_LIMIT],
-                },
-            )
+        self._log.warning(
+            names.DEAD_LETTER_OPENED,
+            **_saga_fields(saga),
+            **{
+                names.DEAD_LETTER_ID: letter.id,
+                names.STEP: letter.step or "",
+                names.DIRECTION: letter.direction.value if letter.direction else "",
+                names.REASON: letter.reason.value,
+                names.ERROR: letter.last_error[:TEXT_LIMIT],
+                names.REPAIR: repair_advice(letter.id, letter.reason.value, self._cli_address),
+            },
+        )
 
     def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: AttemptResult) -> None:
         """Warn once a minute per method, however many sagas are waiting."""

@@ -159,6 +159,8 @@ class DrivenSaga(SagaReferences, ABC):
                     self._claims.claim([name])
                     await self._claims.record(name)
                     return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
+                if response.intent.state == Intent.STATE_PARKED:
+                    await session.transport.notices.check(self.saga_id)
                 await asyncio.sleep(max(0.0, sent_s + PROBE_WAIT_S - session.now()))  # never poll in a tight loop
 
     @overload

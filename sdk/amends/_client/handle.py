@@ -318,10 +318,11 @@ async def _wait(
             )
         if response.saga.state in OUTCOMES or response.step.state:
             return response
+        transport.notices.report_dead_letters(response.saga)
         await asyncio.sleep(max(0.0, min(sent_s + PROBE_WAIT_S, deadline_s) - now()))  # never poll in a tight loop
         if now() >= deadline_s:
             raise errors.WaitTimeoutError(
-                f"saga {saga_id!r} is still running after {timeout}; wait again with client.handle(saga, {saga_id!r})"
+                f"saga {saga_id!r} is still running after {timeout}; {transport.notices.timeout_advice(response.saga)}"
             )
 
 

@@ -1,23 +1,29 @@
-"""Warns when a wait is blocked by a coordinator outage or by a failing step.
+"""Warns when a wait is blocked by a coordinator outage, a failing step or a dead letter.
 
 Without these warnings, a stopped service looks like a slow saga. To keep an outage from flooding the log, each client
-inspects one saga at a time and does not repeat an unchanged warning.
+inspects one saga at a time and does not repeat an unchanged warning. Dead letters also arrive with every long poll, so
+each wait learns of its own however many others there are.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 
-from amends._shared.formats import cut
+from amends._shared.formats import cut, enum_word
+from amends._shared.repair import INFORMATIONAL, repair_advice
 from amends._shared.tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
-from amends.v1.saga_pb2 import Intent, Saga
+from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
 
 FIRST_CHECK_S, MAX_CHECK_INTERVAL_S = 3.0, 30.0
 """The interval doubles until there is something to report: at the first check, a hung call has not timed out yet."""
+LETTERS_PER_CAUSE, LETTER_WINDOW_S = 10, 60.0
+"""How many dead letters of one step and reason a client names within this time. The coordinator logs them all."""
+REMEMBERED_LETTERS = 10_000
 
 
 class Notices:
@@ -28,10 +34,12 @@ class Notices:
         on_outage: Receives the error when an outage starts, and None when it ends.
     """
 
-    def __init__(self, get_saga: Callable[[str], Awaitable[Saga]]) -> None:
+    def __init__(self, get_saga: Callable[[str], Awaitable[Saga]], target: str = "") -> None:
         self.warn: Callable[[str], None] = logging.getLogger("amends.client").warning
         self.on_outage: Callable[[CoordinatorUnavailableError | None], None] = self._warn_of_outage
-        self._get_saga = get_saga
+        self._get_saga, self._target = get_saga, target
+        self._seen_letters = OrderedDict[str, None]()
+        self._letter_counts, self._window_end_s = Counter[tuple[str, str, int]](), 0.0
         self._in_outage = False
         self._waits: dict[_Wait, None] = {}
         self._next_check_s, self._interval_s = 0.0, FIRST_CHECK_S
@@ -59,10 +67,47 @@ class Notices:
                 self._timer = loop.call_later(FIRST_CHECK_S, self._tick)
         return _Wait(self._waits, saga_id, loop.time())
 
+    def report_dead_letters(self, saga: Saga) -> None:
+        """Warn once of each open dead letter of a saga that someone waits for."""
+        if (now_s := asyncio.get_running_loop().time()) >= self._window_end_s:
+            self._letter_counts.clear()
+            self._window_end_s = now_s + LETTER_WINDOW_S
+        for letter in _open_letters(saga):
+            if letter.dead_letter_id in self._seen_letters:
+                continue
+            self._seen_letters[letter.dead_letter_id] = None
+            if len(self._seen_letters) > REMEMBERED_LETTERS:
+                self._seen_letters.popitem(last=False)
+            cause = (saga.definition_name, letter.step.partition(".")[0], letter.reason)  # without a fan-out's index
+            self._letter_counts[cause] += 1
+            if self._letter_counts[cause] <= LETTERS_PER_CAUSE:
+                self.warn(f"saga {saga.saga_id!r} {self._describe(letter)}")
+            elif self._letter_counts[cause] == LETTERS_PER_CAUSE + 1:
+                self.warn(
+                    f"more dead letters like {cut(letter.dead_letter_id, 256)} are open; "
+                    "see `amends deadletter list` and `amends deadletter retry-all`"
+                )
+
+    def timeout_advice(self, saga: Saga) -> str:
+        """Say what to do about a saga that has outlasted a wait."""
+        letters, wait_again = _open_letters(saga), f"wait again with client.handle(saga, {saga.saga_id!r})"
+        if not letters:
+            return wait_again
+        more = f". It has {len(letters)} open dead letters" if len(letters) > 1 else ""
+        goes_on = f". The saga continues; {wait_again}" if _reason(letters[0]) in INFORMATIONAL else ""
+        return f"it {self._describe(letters[0])}{more}{goes_on}"
+
     def close(self) -> None:
         for pending in (self._timer, self._check_task):
             if pending is not None:
                 pending.cancel()
+
+    def _describe(self, letter: DeadLetter) -> str:
+        letter_id, reason = cut(letter.dead_letter_id, 256), _reason(letter)
+        cause = f"{reason}: {cut(letter.last_error, 1_000)}" if letter.last_error else reason
+        return (
+            f"needs an operator for dead letter {letter_id} ({cause}); {repair_advice(letter_id, reason, self._target)}"
+        )
 
     def _warn_of_outage(self, error: CoordinatorUnavailableError | None) -> None:
         if error is not None:
@@ -79,14 +124,16 @@ class Notices:
         self._waits[wait] = self._waits.pop(wait)  # round robin
         self._next_check_s = loop.time() + self._interval_s
         self._interval_s = min(2 * self._interval_s, MAX_CHECK_INTERVAL_S)
-        self._check_task = asyncio.create_task(self._check(wait.saga_id), name=f"check saga {wait.saga_id}")
+        self._check_task = asyncio.create_task(self.check(wait.saga_id), name=f"check saga {wait.saga_id}")
 
-    async def _check(self, saga_id: str) -> None:
+    async def check(self, saga_id: str) -> None:
+        """Fetch a saga, and warn if it is blocked."""
         try:
-            warning = blocked_message(await self._get_saga(saga_id))
+            saga = await self._get_saga(saga_id)
         except AmendsError:
             return  # the wait itself reports the error
-        if warning:
+        self.report_dead_letters(saga)
+        if warning := blocked_message(saga):
             self._next_check_s = asyncio.get_running_loop().time() + MAX_CHECK_INTERVAL_S
             if warning != self._last_warning:
                 self._last_warning = warning
@@ -105,6 +152,16 @@ class _Wait:
 
     def __exit__(self, *_: object) -> None:
         del self._waits[self]
+
+
+def _open_letters(saga: Saga) -> list[DeadLetter]:
+    """Return those that block the saga first."""
+    letters = (each for each in saga.dead_letters if not each.HasField("close_time"))
+    return sorted(letters, key=lambda each: _reason(each) in INFORMATIONAL)
+
+
+def _reason(letter: DeadLetter) -> str:
+    return enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)
 
 
 def blocked_message(saga: Saga) -> str:

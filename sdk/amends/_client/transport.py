@@ -111,7 +111,7 @@ class Transport:
         self.sagas = SagaServiceStub(self.channel)
         enabled = (batching or channel is None) and allows_batching(overrides)
         self.batcher = StartBatcher(self.channel, enabled=enabled, identity=partial(_identity, credentials))
-        self.notices = Notices(self._outline)
+        self.notices = Notices(self._outline, target)
         # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
         limit = overrides.get("grpc.max_receive_message_length", -1)
         self._metadata = ((headers.MAX_RESPONSE_BYTES, str(2**31 - 1 if limit < 0 else limit)),)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from amends._client.loop_thread import EMBEDDED_NODES
 from amends._embedded.participant import LocalServer
 from amends._embedded.sockets import NodeSockets, address_of, log
+from amends._shared.tracing import untraced
 from amends.errors import EmbeddedError
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.concurrency import wait_uninterrupted
@@ -153,7 +154,8 @@ class Node:
             if self._services:
                 await stack.enter_async_context(self._server)
             ready = asyncio.Event()
-            serving = asyncio.create_task(self._serve(ready), name="amends-coordinator")
+            with untraced():  # The application's instrumentation would trace the ledger's statements.
+                serving = asyncio.create_task(self._serve(ready), name="amends-coordinator")
             stack.push_async_callback(self._stop_serving, serving, ready)
             await _either(serving, ready)
             if not ready.is_set():
@@ -172,7 +174,10 @@ class Node:
         from amends_coordinator import bootstrap
 
         embedding = bootstrap.Embedding(
-            api_address=self.address, participant=self._announcement(), stop_participant=self._server.stop
+            api_address=self.address,
+            cli_address=address_of(self._sockets.link),
+            participant=self._announcement(),
+            stop_participant=self._server.stop,
         )
         loop = asyncio.get_running_loop()
         limit_s = loop.time() + self._settings.stop_grace_s + LOCK_SLACK_S

@@ -74,7 +74,7 @@ def test_info_logs_outcomes_and_dead_letters_only(saga: Saga, out: io.StringIO) 
     emit_all_events(LogTelemetry(), saga)
     told = [(line["event"], line["level"]) for line in lines(out)]
     assert told == [
-        ("dead letter opened", "info"),
+        ("dead letter opened", "warning"),
         ("saga can't go on without a person", "warning"),
         ("saga ended", "info"),
         ("driver failed", "error"),

@@ -93,3 +93,19 @@ def test_only_a_pending_intent_with_an_error_blocks() -> None:
     assert not blocked_message(saga())
     assert not blocked_message(saga("no", saga_pb2.Intent.STATE_REJECTED))
     assert blocked_message(saga("no")).startswith("saga 's' is retrying step 'hold': no (attempt 3); ")
+
+
+async def test_thousands_of_dead_letters_hide_no_other_cause(observed: pytest.LogCaptureFixture) -> None:
+    async def fetch(saga_id: str) -> saga_pb2.Saga:
+        step, reason = "ship" if saga_id == "other" else "pay", saga_pb2.DeadLetter.REASON_BUDGET_SPENT
+        letter = saga_pb2.DeadLetter(dead_letter_id=f"{saga_id}/{step}", step=step, reason=reason, last_error="a\nb")
+        return saga_pb2.Saga(saga_id=saga_id, dead_letters=[letter])
+
+    tracker = Notices(fetch)
+    for saga_id in [*map(str, range(2_000)), "other"] * 2:
+        await tracker.check(saga_id)
+    *named, summary, other = observed.messages
+    assert len(named) == notices.LETTERS_PER_CAUSE
+    assert "retry-all" in summary
+    assert "`amends deadletter retry other/ship --reason fixed`" in other
+    assert "\n" not in other

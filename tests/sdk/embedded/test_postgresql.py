@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import psycopg
 import pytest
+from opentelemetry.instrumentation.utils import is_instrumentation_enabled
 
 import amends
 from amends import Committed, Compensated, EmbeddedError, ParticipantServer, SagaClient
@@ -97,3 +98,18 @@ async def test_new_version_takes_a_saga_that_the_old_version_cannot_run(postgres
             for saga_id in ("handed-over", "by-name"):
                 assert isinstance(await old.handle(announce, saga_id).wait(BOUND), Committed)
     assert sorted(calls) == ["notify by-name", "notify handed-over"]
+
+
+async def test_ledger_statements_are_hidden_from_instrumentation(postgres_database, monkeypatch):
+    traced, execute = [], psycopg.Cursor.execute
+
+    def recording(*args, **kwargs):
+        traced.append(is_instrumentation_enabled())
+        return execute(*args, **kwargs)
+
+    monkeypatch.setattr(psycopg.Cursor, "execute", recording)
+    async with embed(postgres_database) as client:
+        await client.start(approve, Order())
+        started = len(traced)
+        await eventually(lambda: len(traced) > started + 50, what="sweeps and heartbeats")
+    assert not any(traced)

@@ -9,11 +9,12 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from amends._shared.repair import repair_advice
 from amends._shared.threads import to_thread
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.ledger.claims import ClaimSelector, resuming_write
+from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import handover, holds, membership, migrate, sizes
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
@@ -350,7 +351,7 @@ class SqlLedger:
             selector = await access.writer.run(take)
             if not resumed_all:
                 selector.cut_short()
-        self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters)
+        self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters, CRASH_LOOP_ERROR)
         if not (ids := list(selector.picked)):
             return selector.result(())
         found = await self._load_claimed(ids)
@@ -492,7 +493,7 @@ class SqlLedger:
         put = partial(commands.put_dead_letter, saga_id=saga_id, reason=reason, last_error=last_error, now=now)
         opening = _DeadLetterTask(lambda connection: [put(connection)])
         await self._retry_while_locked(saga_id, opening)
-        self._notify_opened(reason, opening.opened)
+        self._notify_opened(reason, opening.opened, last_error)
         return next(iter(opening.opened), None)
 
     async def report_unreadable(self, errors: Mapping[SagaId, UnreadableSagaError], now: Instant) -> None:
@@ -503,7 +504,7 @@ class SqlLedger:
             put = partial(commands.put_dead_letters, errors=part, reason=DeadLetterReason.UNREADABLE, now=now)
             opening = _DeadLetterTask(put)
             await self._opened().writer.run(opening)
-            self._notify_opened(DeadLetterReason.UNREADABLE, opening.opened)
+            self._notify_opened(DeadLetterReason.UNREADABLE, opening.opened, "the saga's rows cannot be decoded")
 
     async def load_dead_letter(self, letter_id: DeadLetterId) -> FoundLetter | None:
         return await self._opened().pool.run(lambda connection: dead_letters.find(connection, letter_id))
@@ -541,7 +542,13 @@ class SqlLedger:
     async def list_holds(self) -> Sequence[Hold]:
         return await self._opened().pool.run(holds.active)
 
-    def _notify_opened(self, reason: DeadLetterReason, opened: set[DeadLetterId]) -> None:
+    def _notify_opened(self, reason: DeadLetterReason, opened: set[DeadLetterId], error: str) -> None:
+        """Report dead letters that were opened outside a decision, which the engine's telemetry never sees."""
+        for letter_id in sorted(opened):
+            repair = repair_advice(letter_id, reason.value)
+            _log.warning(
+                "dead letter opened", dead_letter_id=letter_id, reason=reason.value, error=error, repair=repair
+            )
         if opened and self._letters_opened is not None:
             self._letters_opened(reason, len(opened))
 

@@ -1,0 +1,25 @@
+"""The command that settles a dead letter, for warnings and errors."""
+
+from __future__ import annotations
+
+import shlex
+
+INFORMATIONAL = frozenset({"ABORT_TOO_LATE", "LATE_REPORT", "TIMED_OUT"})
+"""These dead letters park no call, and any resolution closes them."""
+
+
+def repair_advice(letter_id: str, reason: str, coordinator: str = "") -> str:
+    """Say what to do about a dead letter. `coordinator` is an address for the CLI, if one is known."""
+
+    def command(verb: str, why: str, *resolution: str) -> str:
+        arguments = [letter_id, *resolution]
+        options = ["--reason", why, *(["--coordinator", coordinator] if coordinator else [])]
+        words = [*options, "--", *arguments] if letter_id.startswith("-") else [*arguments, *options]
+        return f"`amends deadletter {verb} {shlex.join(words)}`"
+
+    if reason in INFORMATIONAL:
+        return f"check the saga, then run {command('resolve', 'checked', 'happened')}"
+    retry = f"fix the cause, then run {command('retry', 'fixed')}"
+    if reason == "OUTCOME_UNKNOWN":  # The coordinator refuses a retry that is unsafe.
+        return f"{retry}, or find out what happened and record it with `amends deadletter resolve`"
+    return retry
