@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from functools import cached_property, partial
+from itertools import product
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
@@ -19,7 +20,7 @@ from amends._definition.proto_files import camel_case, new_file, proto_sources, 
 from amends._definition.templates import template_of
 from amends._definition.unused_calls import note_described
 from amends.errors import DefinitionError
-from amends.v1 import annotations_pb2
+from amends.v1 import annotations_pb2, code_changes_pb2
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -31,6 +32,11 @@ P = ParamSpec("P")
 Req = TypeVar("Req")
 Res = TypeVar("Res")
 Returned = TypeVar("Returned", bound=Awaitable[None] | None)
+
+COMPENSATE, LOOKUP = "Compensate", "Lookup"
+"""What the methods of a compensation and a lookup put before the name of their action."""
+_FUNCTION_NAME = r"[A-Za-z_]\w*"
+_SERVICE_NAME = rf"{_FUNCTION_NAME}(\.{_FUNCTION_NAME})+"
 
 
 class _StepDecorator(Protocol):
@@ -62,6 +68,7 @@ class Service:
         concurrency: The most calls of its functions that run at once in one process. Further calls wait, which costs
             them no timeout or budget. Default: unlimited.
         rate: The most calls of its functions that start per second in one process, evenly spaced. Default: unlimited.
+        aliases: Former full names. The service is also served under them, for the sagas that started before a rename.
     """
 
     def __init__(
@@ -73,11 +80,13 @@ class Service:
         idempotency_window: timedelta | None = None,
         concurrency: int | None = None,
         rate: float | None = None,
+        aliases: Collection[str] = (),
     ) -> None:
-        if not re.fullmatch(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+", str(name), re.ASCII):
+        if not re.fullmatch(_SERVICE_NAME, str(name), re.ASCII):
             raise DefinitionError(f'invalid service name {name!r}: write "package.Service", such as "travel.Hotels"')
         check_type(f"{name}: guarantee", guarantee, Guarantee)
         self.name, self.guarantee = name, guarantee
+        self.aliases = _checked_aliases(name, aliases, _SERVICE_NAME, example="travel.Hotels")
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
         self._limits = declared_limits(name, concurrency, rate)
         self._rpcs: set[str] = set()
@@ -99,15 +108,28 @@ class Service:
         *,
         concurrency: int | None = None,
         rate: float | None = None,
+        aliases: Collection[str] = (),
     ) -> FunctionStep[Req, Res]: ...
     @overload
     def step(
-        self, function: Callable[[Req], Res], *, concurrency: int | None = None, rate: float | None = None
+        self,
+        function: Callable[[Req], Res],
+        *,
+        concurrency: int | None = None,
+        rate: float | None = None,
+        aliases: Collection[str] = (),
     ) -> FunctionStep[Req, Res]: ...
     @overload
-    def step(self, *, concurrency: int | None = None, rate: float | None = None) -> _StepDecorator: ...
     def step(
-        self, function: Callable[[Any], Any] | None = None, *, concurrency: int | None = None, rate: float | None = None
+        self, *, concurrency: int | None = None, rate: float | None = None, aliases: Collection[str] = ()
+    ) -> _StepDecorator: ...
+    def step(
+        self,
+        function: Callable[[Any], Any] | None = None,
+        *,
+        concurrency: int | None = None,
+        rate: float | None = None,
+        aliases: Collection[str] = (),
     ) -> Any:
         """Declare a sync or async function as a step. `book_room` becomes the method `BookRoom`.
 
@@ -116,12 +138,14 @@ class Service:
         `@service.step(concurrency=4, rate=5)` limits the step together with its compensation and lookup. The options
         are those of `Service`, whose own limits apply too.
 
+        `@service.step(aliases=["book"])` also serves all three under a former name of the function.
+
         Raises:
             DefinitionError: An annotation is missing or unsupported, or the name is taken.
         """
         if function is None:
-            return partial(self.step, concurrency=concurrency, rate=rate)
-        step = FunctionStep[Any, Any](self, function, self._reserve)
+            return partial(self.step, concurrency=concurrency, rate=rate, aliases=aliases)
+        step = FunctionStep[Any, Any](self, function, self._reserve, aliases)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
         self.steps += (step,)
         return step
@@ -129,20 +153,31 @@ class Service:
     @cached_property
     def descriptor(self) -> ServiceDescriptor:
         """The derived protobuf service."""
+        return self._derive(self.name)
+
+    @cached_property
+    def descriptors(self) -> tuple[ServiceDescriptor, ...]:
+        """The derived service, followed by one for each alias."""
+        return (self.descriptor, *map(self._derive, self.aliases))
+
+    def _derive(self, name: str) -> ServiceDescriptor:
         if not self.steps:
             raise DefinitionError(f"service {self.name} has no steps: decorate a function with its step()")
         imports = [each.file for step in self.steps for each in _messages(step.request, step.response)]
         if any(step.compensation_function for step in self.steps):
             imports += [each.file for each in _messages(NoneType)]
-        file = new_file(self.name, [*imports, annotations_pb2.DESCRIPTOR])
-        service = file.service.add(name=self.name.rpartition(".")[2])
+        if self.aliases or any(step.aliases for step in self.steps):
+            imports.append(code_changes_pb2.DESCRIPTOR)
+        file = new_file(name, [*imports, annotations_pb2.DESCRIPTOR])
+        service = file.service.add(name=name.rpartition(".")[2])
         for step in sorted(self.steps, key=lambda step: step.rpc):
-            _add_methods(file, step, self._options)
+            for rpc in step.rpcs:
+                _add_methods(file, step, rpc, self._options)
         return register(file, f"service {self.name}").services_by_name[service.name]
 
     def proto_files(self) -> dict[str, str]:
         """Return the `.proto` source of the service and its payload classes, by import path."""
-        return proto_sources(descriptor_set([self.descriptor.file]).file)
+        return proto_sources(descriptor_set(each.file for each in self.descriptors).file)
 
     def _reserve(self, rpc: str) -> None:
         if "descriptor" in vars(self):
@@ -161,12 +196,19 @@ class FunctionStep(Generic[Req, Res]):
 
     Attributes:
         name: The function's name.
+        aliases: Its former names.
         function: The undecorated function, for unit tests.
         request: The request class.
         response: The response class.
     """
 
-    def __init__(self, service: Service, function: Callable[[Req], Any], reserve: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        service: Service,
+        function: Callable[[Req], Any],
+        reserve: Callable[[str], None],
+        aliases: Collection[str] = (),
+    ) -> None:
         parameters, response = _signature(function)
         self.service, self.function, self.name = service, function, function.__name__
         if len(parameters) != 1 or parameters[0] in (None, NoneType) or response is None:
@@ -180,9 +222,15 @@ class FunctionStep(Generic[Req, Res]):
         self.limits: tuple[Limit, ...] = ()
         # All three names derive from the action, so renaming the other two functions breaks no running saga.
         self.rpc = camel_case(self.name)
-        self.compensation_rpc, self.lookup_rpc = f"Compensate{self.rpc}", f"Lookup{self.rpc}"
-        self._reserve = reserve
-        reserve(self.rpc)
+        self.compensation_rpc, self.lookup_rpc = COMPENSATE + self.rpc, LOOKUP + self.rpc
+        self.aliases = _checked_aliases(self.name, aliases, _FUNCTION_NAME, example="book_room")
+        self.rpcs = (self.rpc, *map(camel_case, self.aliases))
+        self._reserve_rpc = reserve
+        self._reserve("")
+
+    def _reserve(self, prefix: str) -> None:
+        for rpc in self.rpcs:
+            self._reserve_rpc(prefix + rpc)
 
     def __repr__(self) -> str:
         return f"<function step {self.service.name}/{self.rpc}>"
@@ -222,7 +270,7 @@ class FunctionStep(Generic[Req, Res]):
                 f"compensation {function.__name__} must take (request: {self.request.__name__}, response: {response}); "
                 "the response is None if the outcome is unknown"
             )
-        self._reserve(self.compensation_rpc)
+        self._reserve(COMPENSATE)
         self.compensation_function = function
         return function
 
@@ -236,7 +284,7 @@ class FunctionStep(Generic[Req, Res]):
                 f"lookup {function.__name__} must be (request: {self.request.__name__}) -> "
                 f"{self.response.__name__} | None"
             )
-        self._reserve(self.lookup_rpc)
+        self._reserve(LOOKUP)
         self.lookup_function = function
         return function
 
@@ -246,6 +294,15 @@ class FunctionStep(Generic[Req, Res]):
         service, descriptor = self.service.name, self.service.descriptor.methods_by_name[self.rpc]
         compensation = f"{service}/{self.compensation_rpc}" if self.compensation_function else ""
         return Method(f"{service}/{self.rpc}", descriptor, self.request, self.response, compensation)
+
+
+def _checked_aliases(name: str, aliases: Collection[str], pattern: str, *, example: str) -> tuple[str, ...]:
+    is_collection = type(aliases) in (list, tuple, set, frozenset)
+    if not (is_collection and all(type(each) is str and re.fullmatch(pattern, each, re.ASCII) for each in aliases)):
+        raise DefinitionError(f'{name}: aliases must be a list of former names, such as ["{example}"], got {aliases!r}')
+    if len({name, *aliases}) <= len(aliases):
+        raise DefinitionError(f"{name}: each alias must differ from the name and from the other aliases")
+    return tuple(sorted(aliases))
 
 
 def _signature(function: Callable[..., object]) -> tuple[list[Any], Any]:
@@ -271,22 +328,28 @@ def _messages(*payload_types: type) -> list[Descriptor]:
     return [descriptor_of(message_class(each)) for each in payload_types]
 
 
-def _add_methods(file: FileDescriptorProto, step: FunctionStep[Any, Any], options: annotations_pb2.StepOptions) -> None:
+def _add_methods(
+    file: FileDescriptorProto, step: FunctionStep[Any, Any], rpc: str, options: annotations_pb2.StepOptions
+) -> None:
     service, action = file.service[0], annotations_pb2.StepOptions()
     action.CopyFrom(options)
     request, response, empty = (f".{each.full_name}" for each in _messages(step.request, step.response, NoneType))
-    methods = [(step.rpc, request, response, action)]
+    methods = [("", request, response, action)]
     if step.compensation_function:
-        action.compensation = step.compensation_rpc
-        both = file.message_type.add(name=f"{service.name}{step.compensation_rpc}Request")
+        action.compensation = COMPENSATE + rpc
+        both = file.message_type.add(name=f"{service.name}{COMPENSATE}{rpc}Request")
         for number, name, kind in ((1, "action_request", request), (2, "action_response", response)):
             field = both.field.add(name=name, number=number, type_name=kind)
             field.label, field.type = field.LABEL_OPTIONAL, field.TYPE_MESSAGE
-        methods.append((step.compensation_rpc, f".{file.package}.{both.name}", empty, options))
+        methods.append((COMPENSATE, f".{file.package}.{both.name}", empty, options))
     if step.lookup_function:
-        action.lookup = step.lookup_rpc  # It takes the action's request type, which registration binds by name.
-        methods.append((step.lookup_rpc, request, response, options))
-    for name, input_type, output_type, annotation in methods:
-        method = service.method.add(name=name, input_type=input_type, output_type=output_type)
+        action.lookup = LOOKUP + rpc  # It takes the action's request type, which registration binds by name.
+        methods.append((LOOKUP, request, response, options))
+    names = set(product((step.service.name, *step.service.aliases), step.rpcs))
+    others = sorted(names - {(f"{file.package}.{service.name}", rpc)})
+    for prefix, input_type, output_type, annotation in methods:
+        method = service.method.add(name=prefix + rpc, input_type=input_type, output_type=output_type)
+        for other_service, other_rpc in others:
+            method.options.Extensions[code_changes_pb2.aliases].append(f"{other_service}/{prefix}{other_rpc}")
         if annotation.ListFields():
             method.options.Extensions[annotations_pb2.step].CopyFrom(annotation)

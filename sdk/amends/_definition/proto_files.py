@@ -60,7 +60,11 @@ def _file_lines(file: FileDescriptorProto) -> Iterator[str]:
         yield f"\nservice {service.name} {{"
         for method in service.method:
             options = text_format.MessageToString(method.options.Extensions[annotations_pb2.step], as_one_line=True)
-            body = f" {{\n    option (.amends.v1.step) = {{ {options} }};\n  }}" if options else ";"
+            lines = [f"(.amends.v1.step) = {{ {options} }}"] if options else []
+            lines += (
+                f'(.amends.v1.aliases) = "{each}"' for each in method.options.Extensions[code_changes_pb2.aliases]
+            )
+            body = " {\n" + "".join(f"    option {each};\n" for each in lines) + "  }" if lines else ";"
             yield f"  rpc {method.name}({method.input_type}) returns ({method.output_type}){body}"
         yield "}"
     for message in file.message_type:

@@ -306,7 +306,7 @@ SERVICE_OPTIONS = {
     "barrier": {"guarantee": Guarantee.BARRIER},
     "rolling": {"guarantee": Guarantee.BARRIER},
     "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4)},
-    "upgraded": {"idempotency_window": timedelta(days=1)},
+    "upgraded": {"idempotency_window": timedelta(days=1), "aliases": ["generated.Former"]},
 }
 """The other services declare nothing, so their steps state the guarantee."""
 
@@ -333,7 +333,7 @@ def service_of(database, guard):
         service=service,
         do=service.step(function("do", handlers.do, Work, returns=Receipt)),
         do_findable=service.step(function("do_findable", handlers.do, Work, returns=Receipt)),
-        release=service.step(function("release", handlers.release, Undo, returns=None)),
+        release=service.step(function("release", handlers.release, Undo, returns=None), aliases=["free"]),
         refund=service.step(function("refund", handlers.refund, Refund, returns=None)),
         find=service.step(function("find", handlers.find, Query, returns=Receipt)),
         read=service.step(function("read", handlers.read, Work, returns=Receipt)),

@@ -140,7 +140,7 @@ class _Completion:
             for index, inner in enumerate(values_of(message, field)):
                 self.visit(inner, path, f"{place}[{index}]" if is_list else place)
         if rule.unique and is_repeated(field) and value_field(field) is field:
-            _make_unique(message, field, rule)
+            make_unique(message, field, rule)
 
     def _fill(self, message: Any, sent: PayloadMarks | None, marks: PayloadMarks, path: Path, place: str) -> bool:
         """Record why a field has no value, and return whether it takes its default."""
@@ -212,7 +212,7 @@ def _key(key: object, field: FieldDescriptor, rule: PayloadField, *, constrained
     return checked_value(key, field.message_type.fields_by_name["key"], rule.key, constrained=constrained)
 
 
-def _make_unique(message: Any, field: FieldDescriptor, rule: PayloadField) -> None:
+def make_unique(message: Any, field: FieldDescriptor, rule: PayloadField) -> None:
     """A fan-out over a set must run each member once. Members are sorted, so that equal sets have equal bytes."""
     members = getattr(message, field.name)
     if field.message_type is None:

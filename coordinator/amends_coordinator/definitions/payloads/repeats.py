@@ -12,6 +12,8 @@ from google.protobuf.message import DecodeError
 
 from amends._shared.payloads.edits import mark_non_default
 from amends._shared.payloads.marks import add_marks, marks_of, may_have_marks, python_messages, sent_fields
+from amends._shared.payloads.rules import field_rule
+from amends_coordinator.definitions.payloads.completion import make_unique
 from amends_coordinator.definitions.payloads.wire import comparable
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
@@ -45,6 +47,10 @@ def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
             numbers[:] = [each for each in numbers if each in declared]
         add_marks(kept, marks)
         inner.CopyFrom(kept)
+    for _, inner in reversed(list(python_messages(message))):  # A set is sorted by its members' bytes.
+        for field in inner.DESCRIPTOR.fields:
+            if (rule := field_rule(field)) is not None and rule.unique and field.message_type is not None:
+                make_unique(inner, field, rule)
     return message.SerializePartialToString(deterministic=True)
 
 

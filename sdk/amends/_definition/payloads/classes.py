@@ -265,7 +265,7 @@ def declared_name(cls: type) -> str:
     name = vars(cls).get("__amends_name__", "")
     if name != "" and not (isinstance(name, str) and name.isidentifier()):
         raise DefinitionError(f'{cls.__name__}.__amends_name__ must be a class name such as "Card", got {name!r}')
-    return name
+    return str(name)
 
 
 def _declared_version(cls: type) -> int:

@@ -17,7 +17,7 @@ import grpc
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._definition.functions import FunctionStep
+from amends._definition.functions import COMPENSATE, LOOKUP, FunctionStep
 from amends._definition.methods import Call
 from amends._definition.payloads import Reading, codec_of, from_message, to_message
 from amends._definition.payloads.codec import checked_fields
@@ -56,20 +56,39 @@ REMEMBERED_REQUESTS, REMEMBERED_BYTES = 256, 8 << 20
 
 def service_handler(service: Service) -> grpc.GenericRpcHandler:
     """Return a `Service`'s handler, to add to your own gRPC server. That server needs a step interceptor."""
-    methods = service.descriptor.methods_by_name
-    handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-        rpc: grpc.unary_unary_rpc_method_handler(
-            with_limits(behaviour, step.limits),
-            request_deserializer=GetMessageClass(methods[rpc].input_type).FromString,
-            response_serializer=GetMessageClass(methods[rpc].output_type).SerializeToString,
-        )
+    behaviours = {
+        prefix + rpc: with_limits(behaviour, step.limits)
         for step in service.steps
-        for rpc, behaviour in _behaviours(step)
+        for prefix, behaviour in _behaviours(step)
+        for rpc in step.rpcs
     }
-    return grpc.method_handlers_generic_handler(service.name, handlers)
+    return _ServiceHandler(service, behaviours)
+
+
+class _ServiceHandler(grpc.ServiceRpcHandler):
+    """Serves a service under its name and its aliases."""
+
+    def __init__(self, service: Service, behaviours: dict[str, Behaviour]) -> None:
+        self._name = service.name
+        self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            f"/{descriptor.full_name}/{method.name}": grpc.unary_unary_rpc_method_handler(
+                behaviours[method.name],
+                request_deserializer=GetMessageClass(method.input_type).FromString,
+                response_serializer=GetMessageClass(method.output_type).SerializeToString,
+            )
+            for descriptor in service.descriptors
+            for method in descriptor.methods
+        }
+
+    def service_name(self) -> str:
+        return self._name
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        return self._handlers.get(handler_call_details.method)
 
 
 def _behaviours(step: FunctionStep[Any, Any]) -> Iterator[tuple[str, Behaviour]]:
+    """Yield each handler of a step, with the prefix of its method's name."""
     calls = _Calls(step)
     action = _adapt(step.function, calls.action)
     if step.compensation_function:
@@ -77,10 +96,10 @@ def _behaviours(step: FunctionStep[Any, Any]) -> Iterator[tuple[str, Behaviour]]
         if step.response is not NoneType:
             stored = StoredResponses(step)
             action, compensation = stored.action(action), stored.compensation(compensation)
-        yield step.compensation_rpc, compensation
-    yield step.rpc, action
+        yield COMPENSATE, compensation
+    yield "", action
     if step.lookup_function:
-        yield step.lookup_rpc, _adapt(step.lookup_function, calls.lookup)
+        yield LOOKUP, _adapt(step.lookup_function, calls.lookup)
 
 
 class _Invocation(NamedTuple):

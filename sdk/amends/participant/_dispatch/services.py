@@ -40,7 +40,8 @@ def read_servicer(servicer: object) -> list[ServedService]:
         InvalidParticipantError: it has no generated base class, lacks a method, or has an invalid annotation.
     """
     if isinstance(servicer, Service):
-        return [ServedService(descriptor=servicer.descriptor, handlers=service_handler(servicer))]
+        handlers = service_handler(servicer)
+        return [ServedService(descriptor=each, handlers=handlers) for each in servicer.descriptors]
     if isinstance(servicer, FunctionStep):
         raise InvalidParticipantError(f"{servicer.name} is one step: give add() its Service, {servicer.service.name}")
     if servicer is None:

@@ -1,5 +1,6 @@
 """A saga survives edits of its payload classes, and a repeated request never runs twice."""
 
+import asyncio
 from dataclasses import dataclass, field, make_dataclass
 from datetime import timedelta
 
@@ -254,3 +255,57 @@ def test_the_descriptor_has_the_version():
 def test_an_invalid_declaration_is_refused(cls):
     with pytest.raises(errors.DefinitionError, match=r"Order\.__amends_"):
         message_class(cls)
+
+
+def test_an_added_field_that_reorders_a_set_makes_no_difference():
+    # With enough optional fields, some are serialized before the added one and some after it.
+    optional = [(name, int | None, None) for name in "abcdefgh"]
+    old, new = (make_dataclass(f"Tag{len(more)}", [*optional, *more], frozen=True) for more in ([], [("z", int, 1)]))
+
+    async def scenario(rehearsal):
+        for tag in (old, new):
+            cls = release("Order", ("tags", set[tag]))
+            tags = {tag(), *(tag(**{name: 1}) for name in "abcdefgh")}
+            await rehearsal.client.start(waiting(cls, cls), cls(tags), saga_id="s")
+        assert len([each async for each in rehearsal.client.list()]) == 1
+
+    rehearse(scenario)
+
+
+def test_a_purged_saga_is_recognised_by_the_hash_of_its_older_input():
+    old, new = release("Order", ("amount", int)), release("Order", ("amount", int), ("currency", str, "EUR"))
+
+    async def scenario():
+        async with Rehearsal({}, settings={"retention_s": 1}) as rehearsal:
+            client = rehearsal.client
+            await client.run(waiting(old, old), old(5), saga_id="s")
+            await asyncio.sleep(600)
+            assert (await client.run(waiting(new, old), new(5), saga_id="s")).purged
+            with pytest.raises(errors.SagaIdInUseError):
+                await client.start(waiting(new, old), new(5, "JPY"), saga_id="s")
+
+    run(scenario)
+
+
+def test_a_client_repeats_a_step_with_an_edited_class(edit):
+    first, same, different = edit
+    stage, edited = Stage(), Stage()
+    old, new = stage.step("pay", type(first), undo=True), edited.step("pay", type(same), undo=True)
+    # One process cannot have two versions of a service, so the two share a former name instead.
+    stage.service.aliases = edited.service.aliases = (f"former.Service{next(numbers)}",)
+
+    async def scenario(rehearsal):
+        async with rehearsal.client.open("s", idle_timeout=MINUTE) as saga:
+            await saga.call("pay", new, same)
+            await saga.call("pay", old, first)
+            await saga.call("again", old, first)
+            await saga.call("again", new, same)
+            for each in different:
+                with pytest.raises(errors.StepNameInUseError):
+                    await saga.call("again", new, each)
+            await saga.commit()
+
+    assert old.method != new.method  # This derives the descriptors, which keep the alias.
+    stage.service.aliases = edited.service.aliases = ()
+    rehearse(scenario, stage.service, edited.service)
+    assert (stage.calls, edited.calls) == ([("pay", first)], [("pay", same)])
