@@ -132,6 +132,10 @@ def _execute_step(principal: Principal, request: Any) -> None:
 def _register_participant(principal: Principal, request: Any) -> None:
     if request.HasField("connection"):
         raise PermissionDeniedError("registering a static participant needs the operator role")
+    _own_code(principal, request)
+
+
+def _own_code(principal: Principal, request: Any) -> None:
     principal.require("participants", request.name)
     for service in request.services:
         principal.require("serves", service)
@@ -180,6 +184,7 @@ _BY_SERVICE = {
         "RegisterParticipant": Policy(_OPERATORS, Role.PARTICIPANT, _register_participant),
         "DeregisterParticipant": Policy(_OPERATORS, Role.PARTICIPANT, _deregister_participant),
         "ListParticipants": VIEW,
+        "ListIncompatibilities": Policy(_VIEWERS, Role.PARTICIPANT, _own_code),
     },
     "amends.v1.OperatorService": {
         "ListDeadLetters": VIEW,
@@ -204,8 +209,9 @@ POLICIES: Mapping[str, Policy] = {
 }
 
 WITHOUT_PAYLOADS = frozenset({
-    "RegisterParticipant", "DeregisterParticipant", "ListParticipants", "PlaceHold", "ReleaseHold",
-    "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetCaller", "ServerReflectionInfo",
+    "RegisterParticipant", "DeregisterParticipant", "ListParticipants", "ListIncompatibilities", "PlaceHold",
+    "ReleaseHold", "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetCaller",
+    "ServerReflectionInfo",
 })  # fmt: skip
 """The methods that have nothing to reveal. Any other gets an audit entry when an operator asks it to."""
 

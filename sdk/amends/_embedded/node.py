@@ -15,12 +15,15 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from amends._client.loop_thread import EMBEDDED_NODES
+from amends._connection.channel import open_channel
 from amends._embedded.participant import LocalServer
 from amends._embedded.sockets import NodeSockets, address_of, log
 from amends._shared.tracing import untraced
 from amends.errors import EmbeddedError
 from amends.participant import _arguments as arguments
+from amends.participant._code_check import log_incompatibilities
 from amends.participant._dispatch.concurrency import wait_uninterrupted
+from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
 LOCK_RETRY_S = 0.1
 LOCK_SLACK_S = 2.0
 """A start waits this much longer for a SQLite ledger than the previous process may take to drain."""
+CHECK_WAIT_S = 2.0
+"""A start waits this long for the comparison of its code with the unfinished sagas, which then goes on beside it."""
 PARTICIPANT_GRACE_S = 1.0
 """The engine has already waited for the calls in flight."""
 
@@ -163,11 +168,20 @@ class Node:
             self._sockets.take_link()
             keeping = asyncio.create_task(self._sockets.keep_link(), name="amends-socket-link")
             stack.push_async_callback(_cancel, keeping)
+            if self._services:
+                checking = asyncio.create_task(self._check_code(), name="amends-code-check")
+                stack.push_async_callback(_cancel, checking)
+                await asyncio.wait([checking], timeout=CHECK_WAIT_S)
             if relay is not None:
                 await stack.enter_async_context(relay())
             log.info("the CLI reaches this application with --coordinator %s", address_of(self._sockets.link))
             self._started.set()
             await _either(serving, self._stop_requested)
+
+    async def _check_code(self) -> None:
+        with untraced():
+            async with open_channel(self.address, None) as channel:
+                await log_incompatibilities(RegistryServiceStub(channel), self._server.request)
 
     async def _serve(self, ready: asyncio.Event) -> None:
         """Run the coordinator. During a reload, the previous process holds a SQLite ledger until it has drained."""

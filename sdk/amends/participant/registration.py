@@ -30,6 +30,7 @@ from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
+from amends.participant._code_check import log_incompatibilities
 from amends.participant._dispatch.exception_reports import DEV_INSTANCES
 from amends.participant._dispatch.services import files_of, read_servicer
 from amends.participant._wire import CHECKED_SUFFIX, error_reason
@@ -248,6 +249,8 @@ class Registration:
         self._last_advice = ""
         self._renewer = self._spawn(self._keep_registered(), "announce")
         self._watcher = self._spawn(self._watch_connection(), "watch")
+        with untraced():
+            self._checker = asyncio.create_task(self._check_code(), name=f"amends-{request.name}-check")
 
     async def wait_for(self, event: asyncio.Event) -> None:
         """Wait for `event`. If the registration fails permanently, raise its error instead."""
@@ -263,7 +266,8 @@ class Registration:
         """Stop the tasks. The instance stays registered until `deregister` or the end of its lease."""
         self._renewer.cancel()
         self._watcher.cancel()
-        await asyncio.gather(self._renewer, self._watcher, return_exceptions=True)
+        self._checker.cancel()
+        await asyncio.gather(self._renewer, self._watcher, self._checker, return_exceptions=True)
 
     async def deregister(self) -> None:
         """Try once to remove the instance, then close the channel."""
@@ -301,6 +305,11 @@ class Registration:
                 async with asyncio.timeout(max(lease_s / 3, MIN_RENEWAL_S)):
                     await asyncio.sleep(RECONNECT_RENEWAL_S)
                     await self._disconnected.wait()
+
+    async def _check_code(self) -> None:
+        await self.accepted.wait()
+        if self._request.HasField("payload_classes"):
+            await log_incompatibilities(self._registry, self._request)
 
     async def _fail_over(self) -> None:
         if self._channel.spare_count:

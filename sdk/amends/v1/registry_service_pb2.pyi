@@ -475,3 +475,105 @@ class ListParticipantsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListParticipantsResponse: _TypeAlias = ListParticipantsResponse  # noqa: Y015
+
+@_typing.final
+class ListIncompatibilitiesRequest(_message.Message):
+    """Request of `ListIncompatibilities`. It describes code as `RegisterParticipantRequest` does."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    DESCRIPTORS_FIELD_NUMBER: _builtins.int
+    PAYLOAD_CLASSES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The participant that will run the code. Empty: those that have had one of `services`, or else the only one."""
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Full names of the code's gRPC services; each must be in `descriptors`. Required."""
+
+    @_builtins.property
+    def descriptors(self) -> _descriptor_pb2.FileDescriptorSet:
+        """The services' files and all their imports, at most 1 MiB. Required."""
+
+    @_builtins.property
+    def payload_classes(self) -> Global___PayloadClasses:
+        """What the code's Python classes declare. Optional."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
+        payload_classes: Global___PayloadClasses | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "payload_classes", b"payload_classes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "name", b"name", "payload_classes", b"payload_classes", "services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListIncompatibilitiesRequest: _TypeAlias = ListIncompatibilitiesRequest  # noqa: Y015
+
+@_typing.final
+class ListIncompatibilitiesResponse(_message.Message):
+    """Response of `ListIncompatibilities`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INCOMPATIBILITIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def incompatibilities(self) -> _containers.RepeatedCompositeFieldContainer[Global___Incompatibility]:
+        """The first 1,000 findings, by definition, step and field."""
+
+    def __init__(
+        self,
+        *,
+        incompatibilities: _abc.Iterable[Global___Incompatibility] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incompatibilities", b"incompatibilities"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListIncompatibilitiesResponse: _TypeAlias = ListIncompatibilitiesResponse  # noqa: Y015
+
+@_typing.final
+class Incompatibility(_message.Message):
+    """One reason why code may be unable to serve a step of unfinished sagas."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEFINITION_NAME_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    FIELD_FIELD_NUMBER: _builtins.int
+    SAGA_COUNT_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    definition_name: _builtins.str
+    """The name of the sagas' definition."""
+    step: _builtins.str
+    """The step's name. For client-driven sagas, the method that it calls."""
+    field: _builtins.str
+    """"Class.field", or the class whose validators have changed. Empty: the code lacks a method of the step."""
+    saga_count: _builtins.int
+    """How many sagas may still make the call. Their values are not read, so fewer may be affected."""
+    description: _builtins.str
+    """One line with all of the above, and the remedy."""
+    def __init__(
+        self,
+        *,
+        definition_name: _builtins.str = ...,
+        step: _builtins.str = ...,
+        field: _builtins.str = ...,
+        saga_count: _builtins.int = ...,
+        description: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition_name", b"definition_name", "description", b"description", "field", b"field", "saga_count", b"saga_count", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Incompatibility: _TypeAlias = Incompatibility  # noqa: Y015

@@ -50,6 +50,11 @@ class RegistryServiceStub(object):
                 request_serializer=amends_dot_v1_dot_registry__service__pb2.ListParticipantsRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_registry__service__pb2.ListParticipantsResponse.FromString,
                 _registered_method=True)
+        self.ListIncompatibilities = channel.unary_unary(
+                '/amends.v1.RegistryService/ListIncompatibilities',
+                request_serializer=amends_dot_v1_dot_registry__service__pb2.ListIncompatibilitiesRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_registry__service__pb2.ListIncompatibilitiesResponse.FromString,
+                _registered_method=True)
 
 
 class RegistryServiceServicer(object):
@@ -80,6 +85,14 @@ class RegistryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListIncompatibilities(self, request, context):
+        """Counts the unfinished sagas that a version of a participant's code may be unable to finish or undo. It compares the
+        code with their definitions, reads no payload and changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RegistryServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -97,6 +110,11 @@ def add_RegistryServiceServicer_to_server(servicer, server):
                     servicer.ListParticipants,
                     request_deserializer=amends_dot_v1_dot_registry__service__pb2.ListParticipantsRequest.FromString,
                     response_serializer=amends_dot_v1_dot_registry__service__pb2.ListParticipantsResponse.SerializeToString,
+            ),
+            'ListIncompatibilities': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListIncompatibilities,
+                    request_deserializer=amends_dot_v1_dot_registry__service__pb2.ListIncompatibilitiesRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_registry__service__pb2.ListIncompatibilitiesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -181,6 +199,33 @@ class RegistryService(object):
             '/amends.v1.RegistryService/ListParticipants',
             amends_dot_v1_dot_registry__service__pb2.ListParticipantsRequest.SerializeToString,
             amends_dot_v1_dot_registry__service__pb2.ListParticipantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListIncompatibilities(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.RegistryService/ListIncompatibilities',
+            amends_dot_v1_dot_registry__service__pb2.ListIncompatibilitiesRequest.SerializeToString,
+            amends_dot_v1_dot_registry__service__pb2.ListIncompatibilitiesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,6 +27,10 @@ class RegistryServiceStub:
     """
     ListParticipants: _aio.UnaryUnaryMultiCallable[_registry_service_pb2.ListParticipantsRequest, _registry_service_pb2.ListParticipantsResponse]
     """Lists participants by name, with their instances."""
+    ListIncompatibilities: _aio.UnaryUnaryMultiCallable[_registry_service_pb2.ListIncompatibilitiesRequest, _registry_service_pb2.ListIncompatibilitiesResponse]
+    """Counts the unfinished sagas that a version of a participant's code may be unable to finish or undo. It compares the
+    code with their definitions, reads no payload and changes nothing.
+    """
 
 class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Tracks which participants serve which gRPC services, and at which addresses."""
@@ -59,5 +63,15 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_registry_service_pb2.ListParticipantsRequest, _abc.Awaitable[_registry_service_pb2.ListParticipantsResponse]],
     ) -> _abc.Awaitable[_registry_service_pb2.ListParticipantsResponse]:
         """Lists participants by name, with their instances."""
+
+    @_abc_1.abstractmethod
+    def ListIncompatibilities(
+        self,
+        request: _registry_service_pb2.ListIncompatibilitiesRequest,
+        context: _aio.ServicerContext[_registry_service_pb2.ListIncompatibilitiesRequest, _abc.Awaitable[_registry_service_pb2.ListIncompatibilitiesResponse]],
+    ) -> _abc.Awaitable[_registry_service_pb2.ListIncompatibilitiesResponse]:
+        """Counts the unfinished sagas that a version of a participant's code may be unable to finish or undo. It compares the
+        code with their definitions, reads no payload and changes nothing.
+        """
 
 def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: _aio.Server) -> None: ...

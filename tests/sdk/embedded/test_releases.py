@@ -1,5 +1,6 @@
 """Workers of different releases on one ledger."""
 
+import json
 import os
 import subprocess
 import sys
@@ -7,8 +8,10 @@ from contextlib import contextmanager
 
 import psycopg
 import pytest
+from typer.testing import CliRunner
 
 import amends
+from amends.cli.app import app
 from tests.sdk.embedded import till
 from tests.sdk.embedded.shop import BOUND, QUICK
 from tests.support.waiting import eventually_blocking
@@ -38,3 +41,19 @@ def test_saga_waits_for_a_worker_that_knows_its_field(postgres_ledger, caplog, r
         assert old.handle(till.pay, "EUR").wait(BOUND).output.text == "500 EUR"
         with worker(url, release):
             assert old.handle(till.pay, "JPY").wait(BOUND).output.text == charged
+
+
+def test_check_and_start_up_report_the_same_findings(url, caplog):
+    with worker(url, "currency") as starts:
+        starts.write("JPY\nUSD\n")
+    result = CliRunner().invoke(app, ["check", till.__name__, "--against", url])
+    finding = result.stdout.splitlines()[-1]
+    assert result.exit_code == 1
+    assert finding.startswith("definition pay, step charge, 2 unfinished sagas: this code lacks the field Payment.curr")
+    with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
+        eventually_blocking(lambda: finding in caplog.messages, what="the finding is logged")
+        for saga_id in ("JPY", "USD"):
+            client.abort(saga_id, reason="test")
+            client.handle(till.pay, saga_id).wait(BOUND)
+        result = CliRunner().invoke(app, ["check", till.__name__, "--against", url, "--json"])
+    assert (result.exit_code, json.loads(result.stdout)["findings"]) == (0, [])

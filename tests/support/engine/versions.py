@@ -34,7 +34,8 @@ class Receipt:
 till = Service(__name__ + ".Till")
 
 @till.step
-def {step}(order: Order) -> Receipt: ...
+def {step}(order: Order) -> Receipt:
+    return Receipt()
 
 @{step}.compensate
 def refund(order: Order, receipt: Receipt | None) -> None: ...
@@ -46,6 +47,7 @@ saga = Saga("order", input=Order)
 charged = saga.step("charge", {step}(saga.input))
 saga.wait_for("approval", Line, timeout=timedelta(minutes=10))
 saga.pivot("ship", ship.bind(Line)(sku={sku}))
+{more}
 """
 _numbers = count(1)
 
@@ -57,9 +59,11 @@ class Version:
     def value(self, expression):
         return eval(expression, vars(self.module))  # noqa: S307 - test code
 
-    def renamed(self, message):
+    def renamed(self, message, like="v0000"):
         """A process has one type of each name, so every version has its own package until here."""
-        return message.FromString(message.SerializeToString().replace(self.module.__name__[-5:].encode(), b"v0000"))
+        return message.FromString(
+            message.SerializeToString().replace(self.module.__name__[-5:].encode(), like[-5:].encode())
+        )
 
     def announcement(self, instance, *, address="", is_released=False):
         files = files_of([self.module.till.descriptor])
@@ -74,9 +78,9 @@ class Version:
         )
 
 
-def version(order="", *, line="", receipt="pass", step="charge", sku='"a"'):
+def version(order="", *, line="", receipt="pass", step="charge", sku='"a"', more=""):
     """Return the application with further lines in its classes."""
     module = ModuleType(f"versions.v{next(_numbers):04}")
     sys.modules[module.__name__] = module
-    exec(_SOURCE.format(order=order, line=line, receipt=receipt, step=step, sku=sku), vars(module))  # noqa: S102 - test code
+    exec(_SOURCE.format(order=order, line=line, receipt=receipt, step=step, sku=sku, more=more), vars(module))  # noqa: S102 - test code
     return Version(module)

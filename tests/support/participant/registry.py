@@ -14,6 +14,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,
     DeregisterParticipantResponse,
+    ListIncompatibilitiesResponse,
     ListParticipantsRequest,
     ListParticipantsResponse,
     RegisterParticipantRequest,
@@ -60,6 +61,9 @@ class Registry(RegistryServiceServicer):
         context: grpc.aio.ServicerContext[ListParticipantsRequest, Awaitable[ListParticipantsResponse]],
     ) -> ListParticipantsResponse:
         return ListParticipantsResponse()
+
+    async def ListIncompatibilities(self, request: object, context: object) -> ListIncompatibilitiesResponse:
+        return ListIncompatibilitiesResponse()
 
     async def next_registered(self) -> RegisterParticipantRequest:
         """The next announcement, within ten seconds."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from amends._shared.payloads.rules import is_derived
 from amends.v1.registry_service_pb2 import PayloadClass, PayloadClasses, RegisterParticipantRequest
-from amends_coordinator.definitions.protobuf.descriptors import qualified_name
+from amends_coordinator.definitions.protobuf.descriptors import qualified_name, readable_files
 from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES, Schema
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def describe_code(services: Iterable[str], files: FileDescriptorSet, classes: Pa
     """Serialize the part of a registration that `Code` needs. Without Python payloads, that is only the methods."""
     stored = RegisterParticipantRequest(services=sorted(set(services)), payload_classes=classes)
     keeps_types = has_python_payloads(files)
-    for file in sorted(files.file, key=lambda each: each.name):
+    for file in sorted(readable_files(files).file, key=lambda each: each.name):
         if keeps_types and file.name not in BUILTIN_FILES:
             stored.descriptors.file.append(file)
         elif file.service:

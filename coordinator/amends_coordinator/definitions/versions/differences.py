@@ -42,6 +42,8 @@ Path: TypeAlias = "tuple[FieldDescriptor, ...]"
 MAX_CLASSES = 2_000
 """A comparison visits at most this many nested classes, because a hand-written descriptor may be recursive."""
 
+MISSING_METHOD = "lacks the method {method} (if a step or service was renamed, declare its old name in aliases=)"
+
 _CONSTANT_DEFAULTS = (PayloadField.DEFAULT_NULL, PayloadField.DEFAULT_EMPTY, PayloadField.DEFAULT_VALUE)
 
 
@@ -198,6 +200,8 @@ def _absence(holder: Any, field: FieldDescriptor) -> Absence | None:
 def _has_default(holder: Any, field: FieldDescriptor) -> bool:
     rule, marks = _rule(field), marks_of(holder)
     if rule.default_kind not in _CONSTANT_DEFAULTS:
+        if marks is not None and marks.HasField("non_default"):
+            return field.number not in marks.non_default.numbers
         return marks is not None and field.number in marks.default_fields
     if (why := _absence(holder, field)) is not None:
         return rule.default_kind == (PayloadField.DEFAULT_NULL if why is Absence.NULL else PayloadField.DEFAULT_EMPTY)

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.quotas import QuotaReservation
+    from amends_coordinator.ports.participants import CallRequest
 
 __all__ = ["Driver", "DriverContext", "SagaLostError"]
 
@@ -434,10 +435,7 @@ class Driver:
             request, mismatch = admission.route(request, intent, self._definition.for_saga(self._saga), name)
             answer = held or denied or mismatch or admission.refusal(name)
             if answer is None:
-                request = request if admission.may_queue else request._replace(max_queue_wait_us=0)
-                answer = await context.participants.call(request)
-                self._reservation.record_answer(name, answer)
-                admission.record_response(call.key, intent.method, answer.response)
+                answer = await self._send(request, name)
             if held is None and answer.outcome is Outcome.NOT_SENT:
                 held = admission.held(self._saga, request)  # a new hold may have withdrawn the call
                 answer = held or answer
@@ -457,6 +455,13 @@ class Driver:
         self._calls.pop(call.key, None)
         at = admission.attempt_context(call.key, name, answer, interrupted=interrupted)
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
+
+    async def _send(self, request: CallRequest, quota: str) -> AttemptResult:
+        request = request if self._admission.may_queue else request._replace(max_queue_wait_us=0)
+        answer = await self._context.participants.call(request)
+        self._reservation.record_answer(quota, answer)
+        self._admission.record_response((request.step, request.direction), request.method, answer.response)
+        return answer
 
     def _must_wait(self, effect: Call, intent: Intent) -> bool:
         context = self._context

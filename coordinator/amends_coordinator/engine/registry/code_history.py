@@ -63,7 +63,7 @@ class CodeHistory:
         for row in rows.values():
             known = codes.get(row.code_version) or self.codes.get(row.code_version)
             try:
-                codes[row.code_version] = known or await to_thread(Code, row.content)
+                codes[row.code_version] = await to_thread(Code, row.content) if known is None else known
             except (DecodeError, DescriptorError) as error:
                 self._telemetry.participant_unreadable(row.participant, error)
         return codes

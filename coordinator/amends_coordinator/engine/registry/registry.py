@@ -251,6 +251,10 @@ class Registry:
     def _services_of(self, participant: str) -> frozenset[str]:
         return self._known.services(participant)
 
+    def stored_services(self) -> dict[str, frozenset[str]]:
+        """Return the services of each participant in the ledger. An embedded application is not among them."""
+        return {name: self._known.services(name) for name in self._known.schemas(self._clock.now())}
+
     def live_services(self, participant: str) -> frozenset[str]:
         """Return a participant's services, or none unless it is live."""
         is_live = self._known.is_live(participant, self._clock.now())

@@ -21,7 +21,12 @@ from amends._shared.payloads.rules import field_rule
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.definitions.versions.differences import Difference, request_differences, response_difference
+from amends_coordinator.definitions.versions.differences import (
+    MISSING_METHOD,
+    Difference,
+    request_differences,
+    response_difference,
+)
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.participants import capable_instances
@@ -104,8 +109,14 @@ class VersionRouter:
         reads = () if request.direction is Direction.COMPENSATION else definition.response_reads(request.step)
         key = participant, version, request.method, request.direction, reads
         if (found := self._comparisons.get(key)) is None:
-            names = (participant, request.participant)  # they differ once a service has left an embedded application
-            others = {each.code_version for name in names for each in self._history.deployments(name)} - {version}
+            # Only an unknown participant may serve "". It is an embedded application that was renamed or moved out.
+            rows = self._history.deployments()
+            own = (
+                each
+                for each in rows
+                if each.participant == participant or self._directory.may_serve(each.participant, "")
+            )
+            others = {each.code_version for each in own} - {version}
             found = _compare(self._codes.get(version), [self._codes[each] for each in sorted(others)], request, reads)
             self._comparisons[key] = found
         return found
@@ -116,7 +127,7 @@ def _compare(code: Code | None, others: list[Code], request: CallRequest, reads:
     if code is None:
         return _Comparison()
     if method not in code.methods:
-        return _Comparison(f"lacks the method {method} (if a step was renamed, declare its old name in aliases=)")
+        return _Comparison(MISSING_METHOD.format(method=method))
     others = [each for each in others if method in each.signatures]
     for path in reads:
         own, *theirs = (response_difference(path, each, method, accepts_default=True) for each in (code, *others))

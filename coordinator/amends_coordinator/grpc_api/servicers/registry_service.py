@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
 from google.protobuf.duration_pb2 import Duration
 
 from amends._shared.metadata import SAGA_ID
+from amends._shared.threads import to_thread
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
-from amends_coordinator.definitions.errors import DescriptorError, Violation
+from amends_coordinator.auth.policy import VIEW
+from amends_coordinator.definitions.errors import DescriptorError, Violation, listing
 from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries
-from amends_coordinator.engine.registry.announcements import Announcement
+from amends_coordinator.definitions.versions.code import Code, describe_code
+from amends_coordinator.engine.registry.announcements import Announcement, load_services
+from amends_coordinator.engine.registry.code_check import CodeCheck
 from amends_coordinator.engine.registry.errors import (
     UnclearServicesError,
     UndescribedServicesError,
@@ -30,6 +35,8 @@ if TYPE_CHECKING:
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.ports.ledger import AuditEntry
 
+MAX_INCOMPATIBILITIES = 1_000
+
 _INSTANCE_EXAMPLE = "3f6c1c2e-7d0b-4f0e-9f4e-1f3a5b7c9d11"
 
 
@@ -39,6 +46,8 @@ class RegistryService:
     def __init__(self, dependencies: ApiDependencies) -> None:
         self._development = dependencies.settings.development
         self._registry = dependencies.registry
+        self._ledger, self._catalog = dependencies.ledger, dependencies.catalog
+        self._checking = asyncio.Lock()  # many replicas start at once, and must not take every read connection
         self._statics = dependencies.statics
         self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
 
@@ -95,6 +104,39 @@ class RegistryService:
         page = fitting_page(map(participant_message, rest[:size]))
         token = encoded_token(page[-1].name) if len(rest) > len(page) else ""
         return pb.ListParticipantsResponse(participants=page, next_page_token=token)
+
+    async def ListIncompatibilities(
+        self, request: pb.ListIncompatibilitiesRequest, _: Context
+    ) -> pb.ListIncompatibilitiesResponse:
+        code, principal = await to_thread(self._code, request), current_caller.get().principal
+
+        def may_see(service: str) -> bool:
+            return principal is None or bool(VIEW.roles & principal.roles) or principal.is_granted("serves", service)
+
+        async with self._checking:
+            await self._registry.refresh()
+            await self._registry.history.load()
+            check = CodeCheck(code, request.name, self._registry, may_see)
+            if check.candidates:
+                fault = f"no participant has had these services; name the one that will: {listing(check.candidates)}"
+                raise InvalidRequestError((Violation("name", f"{fault}, or a new one (--participant)"),))
+            found = await check.run(self._ledger, self._catalog)
+        return pb.ListIncompatibilitiesResponse(incompatibilities=found[:MAX_INCOMPATIBILITIES])
+
+    def _code(self, request: pb.ListIncompatibilitiesRequest) -> Code:
+        checks = Checks()
+        if request.name:
+            checks.text("name", request.name, NAME, example="payments")
+        services = checks.services("services", tuple(request.services))
+        checks.size("descriptors", request.descriptors.ByteSize(), limit_bytes=self._payload_limit_bytes)
+        if has_too_many_entries(request.descriptors):
+            checks.fault("descriptors", TOO_MANY_ENTRIES)
+        checks.raise_if_any()
+        try:
+            load_services(request.descriptors, services)
+            return Code(describe_code(services, request.descriptors, request.payload_classes))
+        except (DescriptorError, UndescribedServicesError) as error:
+            raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
 
     async def _require_own_name(self, name: str) -> None:
         """Two teams' `participants` grants may overlap. The one whose processes are running keeps the name."""

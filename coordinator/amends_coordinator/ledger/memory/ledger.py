@@ -9,11 +9,14 @@ from __future__ import annotations
 import dataclasses
 import sys
 import time
+from bisect import bisect_right
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.progress import SagaProgress, progress_of
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
@@ -319,6 +322,14 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     async def deployments(self, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
         await self._reading()
         return {key: known.get(key, row) for key, row in self.store.deployments.items()}
+
+    async def count_progress(self, times: Sequence[Instant]) -> Mapping[SagaProgress, int]:
+        await self._reading()
+        sagas = (record.stored.saga for record in self.store.records.values())
+        unfinished = (
+            each for each in sagas if not each.state.ended or each.due_time is not None or each.attention_required
+        )
+        return Counter(progress_of(each, bisect_right(times, each.created_time)) for each in unfinished)
 
     async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         await self._writing()

@@ -22,6 +22,7 @@ from amends_coordinator.ledger.sql.read import dead_letters, older_schema, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
 from amends_coordinator.ledger.sql.read.payloads import INLINE_BYTES, LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
+from amends_coordinator.ledger.sql.read.progress import count_progress
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.recent_sagas import RecentSagas
 from amends_coordinator.ledger.sql.schema import REVISION
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
+    from amends_coordinator.core.model.progress import SagaProgress
     from amends_coordinator.core.model.saga import Failure
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.ledger.sql.dialect import Lock, SqlDialect
@@ -444,6 +446,9 @@ class SqlLedger:
 
     async def deployments(self, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
         return await self._opened().pool.run(lambda connection: reads.deployments(connection, known))
+
+    async def count_progress(self, times: Sequence[Instant]) -> Mapping[SagaProgress, int]:
+        return await self._opened().pool.run(lambda connection: count_progress(connection, times))
 
     async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         await self._write_audited(lambda connection: tasks.remove_instance(connection, participant, instance_id), audit)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.progress import SagaProgress
 
 KEPT_DEPLOYMENTS = 100
 
@@ -29,7 +30,7 @@ class Deployment(NamedTuple):
 
 
 class DeploymentStore(Protocol):
-    """Storage for deployments."""
+    """Storage for deployments, and the counts that a new one is compared with."""
 
     async def put_deployment(self, deployment: Deployment) -> None:
         """Insert a deployment, and keep only the participant's last `KEPT_DEPLOYMENTS`. Idempotent."""
@@ -37,4 +38,8 @@ class DeploymentStore(Protocol):
 
     async def deployments(self, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
         """Return all readable deployments by id. Those in `known` are not read again."""
+        ...
+
+    async def count_progress(self, times: Sequence[Instant]) -> Mapping[SagaProgress, int]:
+        """Count the sagas that have work left or an open dead letter. `times` ascend, and define their periods."""
         ...

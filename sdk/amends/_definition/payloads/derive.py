@@ -94,13 +94,9 @@ def _removed_fields(cls: type, codec: Codec) -> tuple[str, ...]:
     removed: set[str] = set()
     for base in cls.__mro__:
         names: Any = vars(base).get("__amends_removed__", ())
-        is_valid = type(names) in (tuple, list, *SETS) and all(
-            type(each) is str and each.isidentifier() for each in names
-        )
-        if not is_valid or "__amends_removed__" in codec.fields:
+        if type(names) not in (tuple, list, *SETS) or not all(type(each) is str for each in names):
             raise DefinitionError(
-                f'{base.__name__}.__amends_removed__ must be a tuple of field names, such as ("currency",), without '
-                "an annotation"
+                f'{base.__name__}.__amends_removed__ must be a tuple of field names, such as ("currency",)'
             )
         if base is cls and (present := sorted(codec.fields.keys() & names)):
             raise DefinitionError(

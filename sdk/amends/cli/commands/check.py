@@ -1,4 +1,4 @@
-"""The `check` command: validates and explains definitions offline."""
+"""The `check` command: validates and explains definitions, and compares code with unfinished sagas."""
 
 from __future__ import annotations
 
@@ -6,13 +6,23 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from amends._definition.payloads.declarations import payload_classes
+from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
+from amends._shared.formats import cut
+from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
-from amends.cli.commands.targets import Candidate, candidates
+from amends.cli.commands.targets import Candidate, candidates, services_in
+from amends.cli.connection import call
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
+from amends.participant._code_check import CHECK_TIMEOUT_S
+from amends.participant._dispatch.services import descriptors_of
+from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
 
 if TYPE_CHECKING:
+    from types import ModuleType
+
     from amends.v1.saga_definition_pb2 import SagaDefinition
 
 Targets = Annotated[
@@ -23,6 +33,16 @@ Targets = Annotated[
         show_default=False,
     ),
 ]
+Against = Annotated[
+    str | None,
+    typer.Option(
+        metavar="COORDINATOR_OR_LEDGER",
+        help="Also list the unfinished sagas there that the targets' services may be unable to finish or undo.",
+    ),
+]
+Participant = Annotated[
+    str, typer.Option(metavar="NAME", help="With --against: who will run the code. Default: who has its services.")
+]
 
 
 def check(
@@ -32,21 +52,53 @@ def check(
     include: Includes = None,
     strict: Annotated[bool, typer.Option("--strict", help="Treat warnings as errors.")] = False,
     as_data: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    *,
+    against: Against = None,
+    participant: Participant = "",
 ) -> None:
     """Validate saga definitions and explain how each step handles an unknown outcome.
 
-    Needs no coordinator. Exits with 0 if all are valid, 1 if one has errors, and 2 if a target cannot be loaded.
+    Only --against needs a coordinator or a ledger. Exits with 0 if all are valid, 1 if one has errors or --against has
+    findings, and 2 if a target cannot be loaded.
     """
-    found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include))]
+    if participant and against is None:
+        raise CommandError("--participant needs --against.", exit_code=USAGE)
+    modules: list[ModuleType] | None = None if against is None else []
+    found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include), modules)]
+    report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
+    findings = None
+    # A module that fails to import has a fault and no name. Its services would be reported as missing.
+    if against is not None and all(each.name for each in found):
+        findings = _incompatibilities(modules or [], clean(against), participant)
+        fields = Incompatibility.DESCRIPTOR.fields_by_name
+        report["findings"] = [{name: getattr(each, name) for name in fields} for each in findings]
     if as_data:
-        typer.echo(dump_json({"definitions": [as_json(each) for each in found]}))
+        typer.echo(dump_json(report))
     else:
         output = console()
         for each in found:
             print_report(each, output)
+        if findings is not None:
+            lines = [cut(each.description, 2_048) for each in findings]
+            typer.echo("\n".join(lines) or "No unfinished saga needs anything that this code lacks.")
     if any(each.source.lower().endswith(".json") and each.lacks_types for each in found):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
-    raise typer.Exit(int(any(each.faults or (strict and each.warnings) for each in found)))
+    raise typer.Exit(int(bool(findings) or any(each.faults or (strict and each.warnings) for each in found)))
+
+
+def _incompatibilities(modules: list[ModuleType], address: str, participant: str) -> list[Incompatibility]:
+    if not (services := services_in(modules)):
+        raise CommandError(
+            "--against found no amends.Service or servicer class at module level.",
+            "Name the module that defines or imports the participant's services.",
+            exit_code=USAGE,
+        )
+    names, files = [each.name for each in services], descriptors_of(services)
+    request = ListIncompatibilitiesRequest(
+        name=participant, services=names, descriptors=files, payload_classes=payload_classes(files)
+    )
+    response = call(address, lambda api: api.registry.ListIncompatibilities, request, timeout_s=CHECK_TIMEOUT_S)
+    return list(response.incompatibilities)
 
 
 def checked(candidate: Candidate) -> Checked:

@@ -29,6 +29,7 @@ from amends._operator.errors import USAGE, CommandError
 from amends._shared.modules import is_existing_file, is_path, module_name, search_in, split_reference
 from amends.cli.commands.definition_files import read_definition
 from amends.errors import DefinitionError, WrongMessageError
+from amends.participant._dispatch.services import ServedService, read_servicer, services_of_class
 from amends.v1.saga_definition_pb2 import SagaDefinition
 
 BUILDER_ERRORS = (DefinitionError, WrongMessageError)
@@ -46,12 +47,15 @@ class Candidate:
     fault: str = ""
 
 
-def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator[Candidate]:
+def candidates(
+    targets: Sequence[str], described: FileDescriptorSet, modules: list[ModuleType] | None = None
+) -> Iterator[Candidate]:
     """Yield each definition in the targets once. Raises `CommandError` if a target cannot be loaded.
 
     Args:
         targets: `pkg.module[:name]`, `path/to/module.py[:name]` or `path/to/definition.json`. A pipe holds JSON.
         described: Descriptors for JSON files that do not carry their own.
+        modules: Receives each target's module and those that it imports. A target then needs no saga.
     """
     seen: set[int] = set()
     for target in targets:
@@ -60,15 +64,31 @@ def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator
             definition = read_definition(Path(place), described)
             yield Candidate(place, definition.name, definition)
             continue
+        loaded = set(sys.modules)
         try:
             module = _imported(place)
         except BUILDER_ERRORS as error:
             yield Candidate(f"{place}{_line(error, place)}", "", None, str(error))
             continue
+        if modules is not None:
+            modules += [module, *(each for key, each in list(sys.modules.items()) if key not in loaded)]
+            if not (name or any(_at_module_level(module))):
+                continue
         for attribute, saga in _sagas(module, target, name):
             if id(saga) not in seen:
                 seen.add(id(saga))
                 yield _built(f"{place}:{attribute}", saga)
+
+
+def services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
+    """Return the services of each `Service` and servicer class at module level, except those of gRPC and amends."""
+    found: list[ServedService] = []
+    for value in (each for module in modules for each in list(getattr(module, "__dict__", {}).values())):
+        if type(value) is Service and value.steps:
+            found += read_servicer(value)
+        elif issubclass(type(value), type):
+            found += services_of_class(value)
+    return list({each.name: each for each in found if not each.name.startswith(("grpc.", "amends."))}.values())
 
 
 def _is_stream(place: str) -> bool:

@@ -65,6 +65,11 @@ def read_servicer(servicer: object) -> list[ServedService]:
     return list(served.values())
 
 
+def services_of_class(cls: type) -> list[ServedService]:
+    """Return the services of a servicer class, to describe them. A generated class itself has none."""
+    return [_register(cls, base, register) for base, register in _generated_bases(cls) if base is not cls]
+
+
 def descriptors_of(services: Iterable[ServedService]) -> descriptor_pb2.FileDescriptorSet:
     """Return the services' files and their imports, dependencies first."""
     return files_of(service.descriptor for service in services)

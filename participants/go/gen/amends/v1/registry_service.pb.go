@@ -811,6 +811,207 @@ func (x *ListParticipantsResponse) GetNextPageToken() string {
 	return ""
 }
 
+// Request of `ListIncompatibilities`. It describes code as `RegisterParticipantRequest` does.
+type ListIncompatibilitiesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participant that will run the code. Empty: those that have had one of `services`, or else the only one.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Full names of the code's gRPC services; each must be in `descriptors`. Required.
+	Services []string `protobuf:"bytes,2,rep,name=services,proto3" json:"services,omitempty"`
+	// The services' files and all their imports, at most 1 MiB. Required.
+	Descriptors *descriptorpb.FileDescriptorSet `protobuf:"bytes,3,opt,name=descriptors,proto3" json:"descriptors,omitempty"`
+	// What the code's Python classes declare. Optional.
+	PayloadClasses *PayloadClasses `protobuf:"bytes,4,opt,name=payload_classes,json=payloadClasses,proto3" json:"payload_classes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ListIncompatibilitiesRequest) Reset() {
+	*x = ListIncompatibilitiesRequest{}
+	mi := &file_amends_v1_registry_service_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListIncompatibilitiesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListIncompatibilitiesRequest) ProtoMessage() {}
+
+func (x *ListIncompatibilitiesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_registry_service_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListIncompatibilitiesRequest.ProtoReflect.Descriptor instead.
+func (*ListIncompatibilitiesRequest) Descriptor() ([]byte, []int) {
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ListIncompatibilitiesRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ListIncompatibilitiesRequest) GetServices() []string {
+	if x != nil {
+		return x.Services
+	}
+	return nil
+}
+
+func (x *ListIncompatibilitiesRequest) GetDescriptors() *descriptorpb.FileDescriptorSet {
+	if x != nil {
+		return x.Descriptors
+	}
+	return nil
+}
+
+func (x *ListIncompatibilitiesRequest) GetPayloadClasses() *PayloadClasses {
+	if x != nil {
+		return x.PayloadClasses
+	}
+	return nil
+}
+
+// Response of `ListIncompatibilities`.
+type ListIncompatibilitiesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first 1,000 findings, by definition, step and field.
+	Incompatibilities []*Incompatibility `protobuf:"bytes,1,rep,name=incompatibilities,proto3" json:"incompatibilities,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ListIncompatibilitiesResponse) Reset() {
+	*x = ListIncompatibilitiesResponse{}
+	mi := &file_amends_v1_registry_service_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListIncompatibilitiesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListIncompatibilitiesResponse) ProtoMessage() {}
+
+func (x *ListIncompatibilitiesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_registry_service_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListIncompatibilitiesResponse.ProtoReflect.Descriptor instead.
+func (*ListIncompatibilitiesResponse) Descriptor() ([]byte, []int) {
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ListIncompatibilitiesResponse) GetIncompatibilities() []*Incompatibility {
+	if x != nil {
+		return x.Incompatibilities
+	}
+	return nil
+}
+
+// One reason why code may be unable to serve a step of unfinished sagas.
+type Incompatibility struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the sagas' definition.
+	DefinitionName string `protobuf:"bytes,1,opt,name=definition_name,json=definitionName,proto3" json:"definition_name,omitempty"`
+	// The step's name. For client-driven sagas, the method that it calls.
+	Step string `protobuf:"bytes,2,opt,name=step,proto3" json:"step,omitempty"`
+	// "Class.field", or the class whose validators have changed. Empty: the code lacks a method of the step.
+	Field string `protobuf:"bytes,3,opt,name=field,proto3" json:"field,omitempty"`
+	// How many sagas may still make the call. Their values are not read, so fewer may be affected.
+	SagaCount int64 `protobuf:"varint,4,opt,name=saga_count,json=sagaCount,proto3" json:"saga_count,omitempty"`
+	// One line with all of the above, and the remedy.
+	Description   string `protobuf:"bytes,5,opt,name=description,proto3" json:"description,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Incompatibility) Reset() {
+	*x = Incompatibility{}
+	mi := &file_amends_v1_registry_service_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Incompatibility) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Incompatibility) ProtoMessage() {}
+
+func (x *Incompatibility) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_registry_service_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Incompatibility.ProtoReflect.Descriptor instead.
+func (*Incompatibility) Descriptor() ([]byte, []int) {
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *Incompatibility) GetDefinitionName() string {
+	if x != nil {
+		return x.DefinitionName
+	}
+	return ""
+}
+
+func (x *Incompatibility) GetStep() string {
+	if x != nil {
+		return x.Step
+	}
+	return ""
+}
+
+func (x *Incompatibility) GetField() string {
+	if x != nil {
+		return x.Field
+	}
+	return ""
+}
+
+func (x *Incompatibility) GetSagaCount() int64 {
+	if x != nil {
+		return x.SagaCount
+	}
+	return 0
+}
+
+func (x *Incompatibility) GetDescription() string {
+	if x != nil {
+		return x.Description
+	}
+	return ""
+}
+
 var File_amends_v1_registry_service_proto protoreflect.FileDescriptor
 
 const file_amends_v1_registry_service_proto_rawDesc = "" +
@@ -882,11 +1083,26 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"~\n" +
 	"\x18ListParticipantsResponse\x12:\n" +
 	"\fparticipants\x18\x01 \x03(\v2\x16.amends.v1.ParticipantR\fparticipants\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken2\xc0\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd8\x01\n" +
+	"\x1cListIncompatibilitiesRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bservices\x18\x02 \x03(\tR\bservices\x12D\n" +
+	"\vdescriptors\x18\x03 \x01(\v2\".google.protobuf.FileDescriptorSetR\vdescriptors\x12B\n" +
+	"\x0fpayload_classes\x18\x04 \x01(\v2\x19.amends.v1.PayloadClassesR\x0epayloadClasses\"i\n" +
+	"\x1dListIncompatibilitiesResponse\x12H\n" +
+	"\x11incompatibilities\x18\x01 \x03(\v2\x1a.amends.v1.IncompatibilityR\x11incompatibilities\"\xa5\x01\n" +
+	"\x0fIncompatibility\x12'\n" +
+	"\x0fdefinition_name\x18\x01 \x01(\tR\x0edefinitionName\x12\x12\n" +
+	"\x04step\x18\x02 \x01(\tR\x04step\x12\x14\n" +
+	"\x05field\x18\x03 \x01(\tR\x05field\x12\x1d\n" +
+	"\n" +
+	"saga_count\x18\x04 \x01(\x03R\tsagaCount\x12 \n" +
+	"\vdescription\x18\x05 \x01(\tR\vdescription2\xac\x03\n" +
 	"\x0fRegistryService\x12d\n" +
 	"\x13RegisterParticipant\x12%.amends.v1.RegisterParticipantRequest\x1a&.amends.v1.RegisterParticipantResponse\x12j\n" +
 	"\x15DeregisterParticipant\x12'.amends.v1.DeregisterParticipantRequest\x1a(.amends.v1.DeregisterParticipantResponse\x12[\n" +
-	"\x10ListParticipants\x12\".amends.v1.ListParticipantsRequest\x1a#.amends.v1.ListParticipantsResponseb\x06proto3"
+	"\x10ListParticipants\x12\".amends.v1.ListParticipantsRequest\x1a#.amends.v1.ListParticipantsResponse\x12j\n" +
+	"\x15ListIncompatibilities\x12'.amends.v1.ListIncompatibilitiesRequest\x1a(.amends.v1.ListIncompatibilitiesResponseb\x06proto3"
 
 var (
 	file_amends_v1_registry_service_proto_rawDescOnce sync.Once
@@ -900,7 +1116,7 @@ func file_amends_v1_registry_service_proto_rawDescGZIP() []byte {
 	return file_amends_v1_registry_service_proto_rawDescData
 }
 
-var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_amends_v1_registry_service_proto_goTypes = []any{
 	(*Participant)(nil),                    // 0: amends.v1.Participant
 	(*StaticConnection)(nil),               // 1: amends.v1.StaticConnection
@@ -914,40 +1130,48 @@ var file_amends_v1_registry_service_proto_goTypes = []any{
 	(*DeregisterParticipantResponse)(nil),  // 9: amends.v1.DeregisterParticipantResponse
 	(*ListParticipantsRequest)(nil),        // 10: amends.v1.ListParticipantsRequest
 	(*ListParticipantsResponse)(nil),       // 11: amends.v1.ListParticipantsResponse
-	nil,                                    // 12: amends.v1.StaticConnection.HeadersEntry
-	nil,                                    // 13: amends.v1.PayloadClasses.ClassesEntry
-	(*timestamppb.Timestamp)(nil),          // 14: google.protobuf.Timestamp
-	(*descriptorpb.FileDescriptorSet)(nil), // 15: google.protobuf.FileDescriptorSet
-	(*durationpb.Duration)(nil),            // 16: google.protobuf.Duration
+	(*ListIncompatibilitiesRequest)(nil),   // 12: amends.v1.ListIncompatibilitiesRequest
+	(*ListIncompatibilitiesResponse)(nil),  // 13: amends.v1.ListIncompatibilitiesResponse
+	(*Incompatibility)(nil),                // 14: amends.v1.Incompatibility
+	nil,                                    // 15: amends.v1.StaticConnection.HeadersEntry
+	nil,                                    // 16: amends.v1.PayloadClasses.ClassesEntry
+	(*timestamppb.Timestamp)(nil),          // 17: google.protobuf.Timestamp
+	(*descriptorpb.FileDescriptorSet)(nil), // 18: google.protobuf.FileDescriptorSet
+	(*durationpb.Duration)(nil),            // 19: google.protobuf.Duration
 }
 var file_amends_v1_registry_service_proto_depIdxs = []int32{
 	3,  // 0: amends.v1.Participant.instances:type_name -> amends.v1.ParticipantInstance
-	14, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
-	14, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
+	17, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
+	17, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
 	1,  // 3: amends.v1.Participant.connection:type_name -> amends.v1.StaticConnection
 	2,  // 4: amends.v1.StaticConnection.tls:type_name -> amends.v1.TlsOptions
-	12, // 5: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
-	14, // 6: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
+	15, // 5: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
+	17, // 6: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
 	3,  // 7: amends.v1.RegisterParticipantRequest.instance:type_name -> amends.v1.ParticipantInstance
-	15, // 8: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
+	18, // 8: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
 	1,  // 9: amends.v1.RegisterParticipantRequest.connection:type_name -> amends.v1.StaticConnection
 	5,  // 10: amends.v1.RegisterParticipantRequest.payload_classes:type_name -> amends.v1.PayloadClasses
-	13, // 11: amends.v1.PayloadClasses.classes:type_name -> amends.v1.PayloadClasses.ClassesEntry
+	16, // 11: amends.v1.PayloadClasses.classes:type_name -> amends.v1.PayloadClasses.ClassesEntry
 	0,  // 12: amends.v1.RegisterParticipantResponse.participant:type_name -> amends.v1.Participant
-	16, // 13: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
+	19, // 13: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
 	0,  // 14: amends.v1.ListParticipantsResponse.participants:type_name -> amends.v1.Participant
-	6,  // 15: amends.v1.PayloadClasses.ClassesEntry.value:type_name -> amends.v1.PayloadClass
-	4,  // 16: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
-	8,  // 17: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
-	10, // 18: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
-	7,  // 19: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
-	9,  // 20: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
-	11, // 21: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
-	19, // [19:22] is the sub-list for method output_type
-	16, // [16:19] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	18, // 15: amends.v1.ListIncompatibilitiesRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
+	5,  // 16: amends.v1.ListIncompatibilitiesRequest.payload_classes:type_name -> amends.v1.PayloadClasses
+	14, // 17: amends.v1.ListIncompatibilitiesResponse.incompatibilities:type_name -> amends.v1.Incompatibility
+	6,  // 18: amends.v1.PayloadClasses.ClassesEntry.value:type_name -> amends.v1.PayloadClass
+	4,  // 19: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
+	8,  // 20: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
+	10, // 21: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
+	12, // 22: amends.v1.RegistryService.ListIncompatibilities:input_type -> amends.v1.ListIncompatibilitiesRequest
+	7,  // 23: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
+	9,  // 24: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
+	11, // 25: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
+	13, // 26: amends.v1.RegistryService.ListIncompatibilities:output_type -> amends.v1.ListIncompatibilitiesResponse
+	23, // [23:27] is the sub-list for method output_type
+	19, // [19:23] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_amends_v1_registry_service_proto_init() }
@@ -961,7 +1185,7 @@ func file_amends_v1_registry_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_amends_v1_registry_service_proto_rawDesc), len(file_amends_v1_registry_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	RegistryService_RegisterParticipant_FullMethodName   = "/amends.v1.RegistryService/RegisterParticipant"
 	RegistryService_DeregisterParticipant_FullMethodName = "/amends.v1.RegistryService/DeregisterParticipant"
 	RegistryService_ListParticipants_FullMethodName      = "/amends.v1.RegistryService/ListParticipants"
+	RegistryService_ListIncompatibilities_FullMethodName = "/amends.v1.RegistryService/ListIncompatibilities"
 )
 
 // RegistryServiceClient is the client API for RegistryService service.
@@ -41,6 +42,9 @@ type RegistryServiceClient interface {
 	DeregisterParticipant(ctx context.Context, in *DeregisterParticipantRequest, opts ...grpc.CallOption) (*DeregisterParticipantResponse, error)
 	// Lists participants by name, with their instances.
 	ListParticipants(ctx context.Context, in *ListParticipantsRequest, opts ...grpc.CallOption) (*ListParticipantsResponse, error)
+	// Counts the unfinished sagas that a version of a participant's code may be unable to finish or undo. It compares the
+	// code with their definitions, reads no payload and changes nothing.
+	ListIncompatibilities(ctx context.Context, in *ListIncompatibilitiesRequest, opts ...grpc.CallOption) (*ListIncompatibilitiesResponse, error)
 }
 
 type registryServiceClient struct {
@@ -81,6 +85,16 @@ func (c *registryServiceClient) ListParticipants(ctx context.Context, in *ListPa
 	return out, nil
 }
 
+func (c *registryServiceClient) ListIncompatibilities(ctx context.Context, in *ListIncompatibilitiesRequest, opts ...grpc.CallOption) (*ListIncompatibilitiesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListIncompatibilitiesResponse)
+	err := c.cc.Invoke(ctx, RegistryService_ListIncompatibilities_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RegistryServiceServer is the server API for RegistryService service.
 // All implementations must embed UnimplementedRegistryServiceServer
 // for forward compatibility.
@@ -96,6 +110,9 @@ type RegistryServiceServer interface {
 	DeregisterParticipant(context.Context, *DeregisterParticipantRequest) (*DeregisterParticipantResponse, error)
 	// Lists participants by name, with their instances.
 	ListParticipants(context.Context, *ListParticipantsRequest) (*ListParticipantsResponse, error)
+	// Counts the unfinished sagas that a version of a participant's code may be unable to finish or undo. It compares the
+	// code with their definitions, reads no payload and changes nothing.
+	ListIncompatibilities(context.Context, *ListIncompatibilitiesRequest) (*ListIncompatibilitiesResponse, error)
 	mustEmbedUnimplementedRegistryServiceServer()
 }
 
@@ -114,6 +131,9 @@ func (UnimplementedRegistryServiceServer) DeregisterParticipant(context.Context,
 }
 func (UnimplementedRegistryServiceServer) ListParticipants(context.Context, *ListParticipantsRequest) (*ListParticipantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListParticipants not implemented")
+}
+func (UnimplementedRegistryServiceServer) ListIncompatibilities(context.Context, *ListIncompatibilitiesRequest) (*ListIncompatibilitiesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListIncompatibilities not implemented")
 }
 func (UnimplementedRegistryServiceServer) mustEmbedUnimplementedRegistryServiceServer() {}
 func (UnimplementedRegistryServiceServer) testEmbeddedByValue()                         {}
@@ -190,6 +210,24 @@ func _RegistryService_ListParticipants_Handler(srv interface{}, ctx context.Cont
 	return interceptor(ctx, in, info, handler)
 }
 
+func _RegistryService_ListIncompatibilities_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListIncompatibilitiesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RegistryServiceServer).ListIncompatibilities(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RegistryService_ListIncompatibilities_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RegistryServiceServer).ListIncompatibilities(ctx, req.(*ListIncompatibilitiesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // RegistryService_ServiceDesc is the grpc.ServiceDesc for RegistryService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -208,6 +246,10 @@ var RegistryService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListParticipants",
 			Handler:    _RegistryService_ListParticipants_Handler,
+		},
+		{
+			MethodName: "ListIncompatibilities",
+			Handler:    _RegistryService_ListIncompatibilities_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

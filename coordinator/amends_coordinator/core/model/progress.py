@@ -1,0 +1,61 @@
+"""How far unfinished sagas have got, without their ids and payloads."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.ids import DefinitionVersion
+from amends_coordinator.core.model.states import ACTION, Direction, SagaState
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.saga import Saga
+
+
+class StepProgress(NamedTuple):
+    """The `IntentState` of a step's action and compensation. It is "" for a call that has not begun.
+
+    Attributes:
+        template: The version of a client-driven step's template, or "".
+        role: The `StepRole` of a client-driven step, or "".
+        step: The step's name in its definition or template. For any item of a fan-out, a dot follows.
+    """
+
+    template: str
+    role: str
+    step: str
+    action: str = ""
+    compensation: str = ""
+
+
+class SagaProgress(NamedTuple):
+    """What a group of sagas has in common. `period` counts the given times that were not after their start."""
+
+    name: str
+    version: DefinitionVersion
+    state: SagaState
+    point_of_no_return_passed: bool
+    period: int
+    steps: frozenset[StepProgress]
+
+
+def progress_of(saga: Saga, period: int) -> SagaProgress:
+    """Return the group that a saga belongs to."""
+
+    def states(step: StepName) -> list[str]:
+        return [
+            call.state.value if (call := saga.intent(step, way)) else "" for way in (ACTION, Direction.COMPENSATION)
+        ]
+
+    plan = saga.plan
+    if isinstance(plan, ClientPlan):
+        added = plan.added.values()
+        steps = [
+            StepProgress(each.template.version, each.role.value, each.template_step, *states(each.name))
+            for each in added
+        ]
+    else:
+        begun = (each.step for each in saga.intents if each.direction is ACTION)
+        steps = [StepProgress("", "", "".join(name.partition(".")[:2]), *states(name)) for name in begun]
+    return SagaProgress(plan.name, plan.version, saga.state, saga.point_of_no_return_passed, period, frozenset(steps))

@@ -1,0 +1,57 @@
+"""Lists the calls that a group of unfinished sagas may still make, to finish or to roll back."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.model.client import StepRole
+from amends_coordinator.core.model.progress import StepProgress
+from amends_coordinator.core.model.states import Direction, IntentState, SagaState
+from amends_coordinator.definitions.compiled import calls_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from amends_coordinator.core.model.progress import SagaProgress
+
+_BEGUN = frozenset[str]({IntentState.PENDING, IntentState.PARKED})
+_OPEN = _BEGUN | {"", IntentState.WAITING, IntentState.QUEUED}
+_MAY_HAVE_HAPPENED = _BEGUN | {IntentState.SUCCEEDED, IntentState.UNKNOWN, IntentState.RESOLVED}
+
+
+class RemainingCall(NamedTuple):
+    """A call that may be made. `unanswered` names the steps whose action has no response in the ledger yet."""
+
+    step: pb.Step
+    direction: Direction
+    call: pb.Call
+    unanswered: frozenset[str]
+
+
+def remaining_calls(sagas: SagaProgress, definition: pb.SagaDefinition, template: str) -> Iterator[RemainingCall]:
+    """Yield the calls of the sagas' definition, or of one `template` of client-driven sagas."""
+    steps = {step.name: step for step in (*definition.steps, *definition.on_compensated)}
+    begun = sorted(each for each in sagas.steps if each.template == template and each.step.rstrip(".") in steps)
+    later = () if template else sorted(steps.keys() - {each.step for each in begun})
+    cleanups = {step.name for step in definition.on_compensated}
+    answered = {each.step.rstrip(".") for each in begun if each.action in (IntentState.SUCCEEDED, IntentState.RESOLVED)}
+    unanswered = frozenset(name for name, step in steps.items() if step.action.method) - answered
+    is_running = sagas.state is SagaState.RUNNING
+    # The point of no return is passed before the pivot is called, and the pivot may still be rejected.
+    awaits_pivot = any(steps[name].kind == pb.STEP_KIND_PIVOT for name in unanswered)
+    commits = sagas.state is SagaState.COMMITTED or (
+        is_running and sagas.point_of_no_return_passed and not awaits_pivot
+    )
+    for each in (*begun, *(StepProgress("", "", name) for name in later)):
+        step = steps[each.step.rstrip(".")]
+        is_cleanup = step.name in cleanups or each.role == StepRole.ON_COMPENSATED
+        will_run = each.action in _BEGUN or (each.action in _OPEN and (not commits if is_cleanup else is_running))
+        is_fan_out = step.HasField("for_each") and each.step == step.name  # only its items are undone
+        has_effect = will_run or (each.action in _MAY_HAVE_HAPPENED and not is_fan_out)
+        is_needed = {
+            Direction.ACTION: will_run,
+            Direction.LOOKUP: will_run or (each.action == IntentState.UNKNOWN and not each.compensation),
+            Direction.COMPENSATION: has_effect and each.compensation in _OPEN and not commits,
+        }
+        yield from (RemainingCall(step, way, call, unanswered) for way, call in calls_of(step) if is_needed[way])

@@ -1,0 +1,119 @@
+"""Finds the unfinished sagas that a version of a participant's code may be unable to finish or undo."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from amends._shared.threads import to_thread
+from amends.v1.registry_service_pb2 import Incompatibility
+from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.core.model.ids import DefinitionVersion, StepName
+from amends_coordinator.definitions.client_driven import EFFECT_METHOD
+from amends_coordinator.definitions.compiled import parse_definition
+from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.versions.problems import call_problems
+from amends_coordinator.definitions.versions.remaining_calls import remaining_calls
+from amends_coordinator.ports.ledger import UnreadableDefinitionError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from amends.v1.saga_definition_pb2 import SagaDefinition
+    from amends_coordinator.core.model.progress import SagaProgress
+    from amends_coordinator.definitions.catalog import Catalog
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.definitions.versions.code import Code
+    from amends_coordinator.definitions.versions.problems import Problem
+    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.ports.ledger import Ledger
+
+
+class CodeCheck:
+    """One comparison of code with the ledger.
+
+    The code answers for its own services, and for those that its participant had and no other participant has. An
+    embedded application also answers for the services that nobody has.
+
+    Args:
+        code: The code to compare.
+        name: Its participant. "" selects those that have had one of its services, or else the only one.
+        registry: A registry that is up to date, including its history.
+        may_see: Whether the caller may learn about the calls of a service.
+
+    Attributes:
+        candidates: The known participants, if none of them could be selected.
+    """
+
+    def __init__(self, code: Code, name: str, registry: Registry, may_see: Callable[[str], bool]) -> None:
+        history, remote = registry.history, registry.stored_services()
+        had = dict(remote)
+        for row in history.deployments():
+            had[row.participant] = had.get(row.participant, frozenset()) | history.codes[row.code_version].services
+        names = {name} if name else {each for each in had if len(had) == 1 or had[each] & code.services}
+        self.candidates = [] if names else sorted(had)
+        self._code, self._names, self._may_see = code, names, may_see
+        self._is_embedded = names.isdisjoint(remote)
+        self._former = {service for each in names for service in had.get(each, ())}
+        others = remote.keys() - names
+        self._foreign = {service for each in others for service in remote[each]}
+        self._deployments = [each for each in history.deployments() if each.participant not in others]
+        self._earlier = [history.codes[each.code_version] for each in self._deployments]
+        self._definitions: dict[tuple[str, str], tuple[SagaDefinition, CompiledDefinition]] = {}
+        self._problems: dict[tuple[object, ...], list[Problem]] = {}
+
+    async def run(self, ledger: Ledger, catalog: Catalog) -> list[Incompatibility]:
+        """Return the findings, sorted by definition, step and field."""
+        counts = await ledger.count_progress([each.created_time for each in self._deployments])
+        for name, version in {key for sagas in counts for key in _definitions_of(sagas)}:
+            with suppress(UnreadableDefinitionError, DescriptorError):  # no code can run these sagas
+                if (stored := await ledger.get_definition(name, DefinitionVersion(version))) is not None:
+                    compiled = await to_thread(catalog.compiled, stored)
+                    self._definitions[name, version] = parse_definition(stored), compiled
+        return await to_thread(self._findings, counts)
+
+    def _findings(self, counts: Mapping[SagaProgress, int]) -> list[Incompatibility]:
+        totals: Counter[tuple[str, str, str]] = Counter()
+        texts: dict[tuple[str, str, str], str] = {}
+        for sagas, count in counts.items():
+            found: dict[tuple[str, str, str], str] = {}
+            for key in sorted(_definitions_of(sagas) & self._definitions.keys()):
+                for step, problem in self._problems_of(sagas, key):
+                    found.setdefault((sagas.name, step, problem.field), problem.text)
+            totals.update(dict.fromkeys(found, count))
+            texts.update({place: min(text, texts.get(place, text)) for place, text in found.items()})
+        return [_finding(*place, totals[place], texts[place]) for place in sorted(totals)]
+
+    def _problems_of(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
+        (definition, compiled), template = self._definitions[key], key[1] if key[0] == TEMPLATE_NAME else ""
+        for each in remaining_calls(sagas, definition, template):
+            if not self._answers_for(each.call.method, each.step.participant):
+                continue
+            place = key, each.step.name, each.direction, sagas.period
+            if place not in self._problems:
+                # The code that ran when the sagas started comes first.
+                earlier = [self._earlier[sagas.period - 1], *self._earlier] if sagas.period else []
+                self._problems[place] = list(call_problems(compiled, each, self._code, earlier))
+            for problem in self._problems[place]:
+                # This code can read a response that it has yet to return.
+                source = compiled.plan.by_name[StepName(problem.source)] if problem.source in each.unanswered else None
+                if source is None or source.declared.action.method not in self._code.methods:
+                    yield each.call.method if template else each.step.name, problem
+
+    def _answers_for(self, method: str, participant: str) -> bool:
+        service = method.partition("/")[0]
+        is_other = bool(participant and self._names) and participant not in self._names
+        if method == EFFECT_METHOD or is_other or not self._may_see(service):
+            return False
+        is_left = service not in self._foreign and (self._is_embedded or service in self._former)
+        return is_left or service in self._code.services
+
+
+def _definitions_of(sagas: SagaProgress) -> set[tuple[str, str]]:
+    return {(TEMPLATE_NAME, each.template) for each in sagas.steps if each.template} or {(sagas.name, sagas.version)}
+
+
+def _finding(name: str, step: str, field: str, count: int, text: str) -> Incompatibility:
+    description = f"definition {name}, step {step}, {count} unfinished saga{'s' * (count != 1)}: this code {text}"
+    return Incompatibility(definition_name=name, step=step, field=field, saga_count=count, description=description)

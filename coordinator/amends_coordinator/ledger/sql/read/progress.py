@@ -1,0 +1,73 @@
+"""Counts the unfinished sagas by their progress. The database groups them, and no payload is fetched."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Text, and_, case, func, literal, select, text
+
+from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_STEP, StepRole
+from amends_coordinator.core.model.progress import SagaProgress, StepProgress
+from amends_coordinator.core.model.states import Direction, SagaState
+from amends_coordinator.ledger.sql.schema import ACTIVE, intent, saga, saga_step
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import ColumnElement, Connection
+
+    from amends_coordinator.core.model.ids import Instant
+
+_action, _undo = intent.alias("forward"), intent.alias("undo")
+
+
+def count_progress(connection: Connection, times: Sequence[Instant]) -> Counter[SagaProgress]:
+    periods = [(saga.c.created_time < time, index) for index, time in enumerate(times)]
+    each = select(
+        saga.c.definition_name,
+        saga.c.definition_version,
+        saga.c.state,
+        saga.c.point_of_no_return_passed,
+        (case(*periods, else_=len(times)) if times else literal(0)).label("period"),
+        _steps(connection.dialect.name).label("steps"),
+    )
+    # A compensated saga with a dead letter may still have to run an `on_compensated` step.
+    parked = each.where(text(f"attention_required AND NOT {ACTIVE}"))
+    rows = each.where(text(ACTIVE)).union_all(parked).subquery()
+    counts: Counter[SagaProgress] = Counter()
+    for name, version, state, passed, period, steps, count in connection.execute(
+        select(rows, func.count()).group_by(*rows.c)
+    ):
+        if state in SagaState.__members__:  # a claim reports a corrupt row
+            progress = frozenset(StepProgress(*step.split("/", 4)) for step in (steps.split(",") if steps else ()))
+            counts[SagaProgress(name, version, SagaState(state), passed, period, progress)] += count
+    return counts
+
+
+def _steps(dialect: str) -> ColumnElement[Any]:
+    """Return a saga's distinct `StepProgress` values as one text. Their fields hold no comma or slash."""
+
+    def listed(place: ColumnElement[str]) -> ColumnElement[Any]:
+        step = (place + "/" + func.coalesce(_action.c.state, "") + "/" + func.coalesce(_undo.c.state, "")).distinct()
+        return func.group_concat(step) if dialect == "sqlite" else func.string_agg(step, ",")
+
+    is_action = _action.c.direction == Direction.ACTION.value
+    undoes = and_(
+        _undo.c.saga_id == _action.c.saga_id,
+        _undo.c.step == _action.c.step,
+        _undo.c.direction == Direction.COMPENSATION.value,
+    )
+    without_index = func.rtrim(_action.c.step, "0123456789", type_=Text())
+    declared_name = case((_action.c.step.contains("."), without_index), else_=_action.c.step)
+    declared = select(listed("//" + declared_name)).select_from(_action.outerjoin(_undo, undoes))
+    added = saga_step.c
+    template_step = case((added.role == StepRole.COMMIT.value, added.step), else_=TEMPLATE_STEP)
+    begun = and_(_action.c.saga_id == added.saga_id, _action.c.step == added.step, is_action)
+    driven = select(listed(added.template + "/" + added.role + "/" + template_step)).select_from(
+        saga_step.outerjoin(_action, begun).outerjoin(_undo, undoes)
+    )
+    return case(
+        (saga.c.definition_name.startswith(CLIENT_PREFIX), driven.where(added.saga_id == saga.c.id).scalar_subquery()),
+        else_=declared.where(_action.c.saga_id == saga.c.id, is_action).scalar_subquery(),
+    )

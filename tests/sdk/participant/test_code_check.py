@@ -1,0 +1,128 @@
+"""The comparison of a participant's code with the unfinished sagas."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import grpc
+import pytest
+
+from amends import ParticipantServer, SagaClient
+from amends._definition.payloads.declarations import payload_classes
+from amends.participant._dispatch.services import files_of
+from amends.v1.registry_service_pb2 import ListIncompatibilitiesRequest
+from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends_coordinator import bootstrap
+from amends_coordinator.ledger.factory import dialect_of
+from amends_coordinator.ledger.sql.migrate import upgrade_database
+from tests.support.engine.versions import version
+from tests.support.waiting import eventually, pause
+
+pytestmark = pytest.mark.slow
+
+VALIDATOR = "\n    def __post_init__(self): assert self.sku != {!r}"
+FAN_OUT = """
+@dataclass
+class Orders:
+    orders: list[Order]
+
+many = Saga("many", input=Orders)
+many.for_each("charge", many.input.orders, lambda order: charge(order))
+many.wait_for("approval", Line, timeout=timedelta(minutes=10))
+"""
+ORIGINAL = {
+    "order": 'currency: str = "EUR"',
+    "line": "size: int = 0" + VALIDATOR.format("x"),
+    "receipt": "fee: int = 0; code: str = ''",
+    "sku": "charged.response.code",
+}
+
+
+@asynccontextmanager
+async def coordinator(url):
+    stopping, address = asyncio.Event(), asyncio.get_running_loop().create_future()
+    settings = bootstrap.Settings.load(ledger_url=url, port=0)
+    serving = asyncio.create_task(bootstrap.serve(settings, ready=address.set_result, stopping=stopping))
+    try:
+        await asyncio.wait([serving, address], return_when=asyncio.FIRST_COMPLETED)
+        yield address.result() if address.done() else serving.result()
+    finally:
+        stopping.set()
+        await serving
+
+
+@asynccontextmanager
+async def serving(address, code, name="till"):
+    server = ParticipantServer(name, coordinator=address, port=0)
+    server.add(code.till)
+    async with server:
+        await server.announced()
+        yield
+
+
+async def findings(address, old, **edits):
+    new = version(**ORIGINAL | edits)
+    files = files_of([new.module.till.descriptor])
+    request = ListIncompatibilitiesRequest(
+        services=[new.module.till.name], descriptors=files, payload_classes=payload_classes(files)
+    )
+    async with grpc.aio.insecure_channel(address) as channel:
+        response = await RegistryServiceStub(channel).ListIncompatibilities(new.renamed(request, old.__name__))
+    return {
+        f"{each.definition_name} {each.step.rpartition('/')[2]} {each.field} {each.saga_count}"
+        for each in response.incompatibilities
+    }
+
+
+async def start_and_charge(client, saga, value):
+    handle = await client.start(saga, value)
+    async with asyncio.timeout(60):
+        while all(each.step != "approval" for each in (await client.get(handle.saga_id)).intents):
+            await pause()
+
+
+@pytest.fixture(params=["memory", "sqlite", "postgresql"])
+def url(request, tmp_path):
+    if request.param == "sqlite":
+        upgrade_database(dialect_of(url := f"sqlite:///{tmp_path}/sagas.db"))
+        return url
+    return "memory:" if request.param == "memory" else request.getfixturevalue("postgres_ledger")
+
+
+async def test_findings_count_the_sagas_that_may_still_make_a_call(url, caplog):
+    """Four sagas have charged: two orders, a fan-out and a client-driven one. A third order has not."""
+    old = version(**ORIGINAL, more=FAN_OUT).module
+    async with coordinator(url) as address, SagaClient(address) as client:
+        async with serving(address, old):
+            async with client.open(name="cart", idle_timeout=timedelta(minutes=10)) as cart:
+                await cart.call("any_name", old.charge(old.Order()))
+                cart.detach()
+            await start_and_charge(client, old.many, old.Orders([old.Order()] * 12))
+            for _ in range(2):
+                await start_and_charge(client, old.saga, old.Order())
+        await client.start(old.saga, old.Order())
+
+        def everywhere(field, orders):
+            return {
+                f"order charge {field} {orders}",
+                f"many charge {field} 1",
+                f"client:cart CompensateCharge {field} 1",
+            }
+
+        for edits, expected in [
+            ({}, set()),
+            ({"order": 'note: str = ""; __amends_removed__ = ("currency",)'}, set()),
+            ({"order": ""}, everywhere("Order.currency", 3)),
+            ({"order": "currency: int"}, everywhere("Order.currency", 3)),
+            ({"step": "pay"}, everywhere("", 3)),
+            ({"receipt": "code: str = ''"}, everywhere("Receipt.fee", 2)),
+            ({"receipt": "fee: int = 0", "sku": "''"}, everywhere("Receipt.code", 3)),
+            ({"line": VALIDATOR.format("x")}, everywhere("Line.size", 3)),  # `ship` always gets the default
+            ({"line": "size: int = 0" + VALIDATOR.format("y")}, {"order charge Line 1", "order ship Line 3"}),
+            ({"line": "size: int = 0; __amends_version__ = 1" + VALIDATOR.format("y")}, set()),
+        ]:
+            assert await findings(address, old, **edits) == expected, edits
+
+        async with serving(address, version().module):  # its service has another name
+            line = f"definition order, step ship, 3 unfinished sagas: this code lacks the method {old.till.name}/Ship"
+            await eventually(lambda: line in caplog.text, what="the start is warned")
