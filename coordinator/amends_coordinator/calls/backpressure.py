@@ -3,11 +3,14 @@
 The instance enforces the limit and names it in its reply. This node only avoids sending calls in vain. It keeps as many
 calls of that limit's methods in flight as the instance had accepted, so a call that ends makes room for the next. After
 a pause it probes with one more call, and it doubles the extra calls for as long as none is turned away.
+
+An event loop cannot turn away calls that it has not read yet, and their deadlines run. So a `Ramp` spreads a burst.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from dataclasses import dataclass
 
@@ -20,11 +23,26 @@ DOUBLING_S = 0.25
 """Longer than the SDK lets a call wait before it turns it away."""
 MAX_DOUBLINGS = 10
 """After these, the limit is forgotten."""
+RAMP_CALLS, RAMP_INTERVAL_S = 128, 0.1
 
 
 def pause_after(reply: AttemptResult) -> float:
     """Return the seconds from a reply that turned a call away until the next probe."""
     return min(reply.retry_delay_us / 1e6, MAX_PAUSE_S) if reply.retry_delay_us else PAUSE_S
+
+
+class Ramp:
+    """Lets the calls in flight on one connection grow by `RAMP_CALLS` per interval. It limits no steady load."""
+
+    def __init__(self) -> None:
+        self._ceiling, self._until_s = 0, -math.inf
+
+    def allows_more_than(self, call_count: int) -> bool:
+        if call_count < RAMP_CALLS:
+            return True
+        if (now_s := asyncio.get_running_loop().time()) >= self._until_s:
+            self._ceiling, self._until_s = call_count + RAMP_CALLS, now_s + RAMP_INTERVAL_S
+        return call_count < self._ceiling
 
 
 @dataclass(slots=True)

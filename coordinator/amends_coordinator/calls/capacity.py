@@ -2,7 +2,7 @@
 
 Compensations and lookups go before actions. Each method has its own line, oldest call first, and the lines take turns,
 so a burst of one step does not delay the others. A finished call passes its slot on. A non-empty queue is also polled,
-because a new or reconnected instance adds capacity.
+because time or a new instance can make room.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.calls.backpressure import Backpressure
+from amends_coordinator.calls.backpressure import RAMP_INTERVAL_S, Backpressure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from amends_coordinator.calls.channels import Connection
     from amends_coordinator.ports.ledger import InstanceRow
 
-POLL_INTERVAL_S = 0.25
 TIMER_SLACK_S = 0.001
 """uvloop rounds a timer to this."""
+POLL_INTERVAL_S = RAMP_INTERVAL_S + TIMER_SLACK_S
 _RANK = attrgetter("rank")
 
 

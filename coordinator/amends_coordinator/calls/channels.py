@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import grpc.aio
 
 from amends._shared.tls.errors import tls_cause
+from amends_coordinator.calls.backpressure import Ramp
 from amends_coordinator.calls.call_stream import CallStreams
 from amends_coordinator.calls.tls import Credentials, SecretError, Secrets, open_channel, read_credentials
 
@@ -45,6 +46,8 @@ class Connection:
     channel: grpc.aio.Channel
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     call_count: int = 0
+    ramp: Ramp = field(default_factory=Ramp)
+    reply_count: int = 0
     _streams: CallStreams | None = None
     _connect_error: str = ""
     _diagnosed_s: float = -math.inf

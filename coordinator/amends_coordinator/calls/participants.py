@@ -12,6 +12,7 @@ from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, send
 from amends_coordinator.calls.capacity import Capacity, Line, Slot, WithdrawnError
 from amends_coordinator.calls.channels import Channels
 from amends_coordinator.calls.tls import Secrets
+from amends_coordinator.core.budget import NO_ANSWER_CODES
 from amends_coordinator.core.model.answer import CHECKED_SUFFIX, AttemptResult
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant
 from amends_coordinator.core.model.states import Direction, Outcome
@@ -129,6 +130,7 @@ class GrpcParticipants:
     ) -> AttemptResult:
         """Send the attempt and release its slot."""
         slot.connection.call_count += 1
+        reply_count = slot.connection.reply_count
         try:
             timeout_us = min(request.timeout_us, request.deadline_time - self._clock.now())
             if timeout_us < MIN_TIMEOUT_US:
@@ -152,6 +154,10 @@ class GrpcParticipants:
         finally:
             slot.connection.call_count -= 1
             self._capacity.release(slot.instance, request.method)
+        if answer.status_code not in NO_ANSWER_CODES:
+            slot.connection.reply_count += 1
+        elif answer.status_code == "DEADLINE_EXCEEDED" and slot.connection.reply_count > reply_count:
+            answer = replace(answer, others_answered=True)
         if answer.exception and self._on_exception is not None:
             self._on_exception(request, answer.exception)
         return _received_by(receivers, answer)
@@ -214,7 +220,7 @@ class GrpcParticipants:
         for instance in instances:
             if self._capacity.has_room(instance) and self._capacity.backpressure.has_room(instance.address, method):
                 connection = self._channels.ready_to(instance)
-                if connection is not None:
+                if connection is not None and connection.ramp.allows_more_than(connection.call_count):
                     self._capacity.acquire(instance, method)
                     return Slot(instance, connection)
         return None

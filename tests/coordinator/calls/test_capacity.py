@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from amends_coordinator.calls.backpressure import RAMP_CALLS
 from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, Outcome, StepKind
@@ -368,3 +369,13 @@ async def test_call_for_a_removed_service_does_not_block_the_queue() -> None:
     assert [answer.outcome for answer in answers] == [Outcome.SUCCEEDED, Outcome.NOT_SENT, Outcome.SUCCEEDED]
     assert answers[1].message.startswith("participant desk doesn't serve desk.Former;")
     assert desk.begun == ["s-0", "s-2"]
+
+
+async def test_burst_beyond_the_ramp_still_runs_at_once() -> None:
+    directory, count = Directory(), 2 * RAMP_CALLS + 50
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
+        directory.add("a", desk.address, capacity=0)
+        calls = asyncio.gather(*(participants.call(request(f"s{number}")) for number in range(count)))
+        await eventually(lambda: desk.has_begun(count), what="every call")
+        desk.gate.set()
+        assert {answer.outcome for answer in await calls} == {Outcome.SUCCEEDED}

@@ -142,3 +142,14 @@ def test_try_later_after_a_long_outage_gets_a_whole_budget():
     try_later = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE")
     charged = charge(intent, retry(), try_later, at(7_200), SagaState.COMPENSATING)
     assert (outage.spent, charged.spent, charged.spent_us) == (False, False, charged.delay_us)
+
+
+def test_time_in_a_queue_costs_no_budget() -> None:
+    """S12."""
+    queued = charge(an_intent(), ACTION_RETRY, dataclasses.replace(UNKNOWN, queued_us=50 * SECOND), at(51))
+    assert queued == charge(an_intent(), ACTION_RETRY, UNKNOWN, at(1))
+
+
+def test_time_in_a_queue_replaces_the_backoff() -> None:
+    answer = dataclasses.replace(NOT_SENT, queued_us=60 * SECOND)
+    assert charge(an_intent(attempt=9), ACTION_RETRY, answer, at(60)).delay_us == ACTION_RETRY.initial_delay_us

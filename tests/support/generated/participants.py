@@ -305,8 +305,8 @@ def _refuse(behavior, *, sealed=False):
 SERVICE_OPTIONS = {
     "barrier": {"guarantee": Guarantee.BARRIER},
     "rolling": {"guarantee": Guarantee.BARRIER},
-    "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4)},
     "upgraded": {"idempotency_window": timedelta(days=1), "aliases": ["generated.Former"]},
+    "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4), "concurrency": 4, "rate": 1_000},
 }
 """The other services declare nothing, so their steps state the guarantee."""
 
@@ -336,7 +336,7 @@ def service_of(database, guard):
         release=service.step(function("release", handlers.release, Undo, returns=None), aliases=["free"]),
         refund=service.step(function("refund", handlers.refund, Refund, returns=None)),
         find=service.step(function("find", handlers.find, Query, returns=Receipt)),
-        read=service.step(function("read", handlers.read, Work, returns=Receipt)),
+        read=service.step(function("read", handlers.read, Work, returns=Receipt), concurrency=2, rate=500),
     )
     for step in (steps.do, steps.do_findable):
         step.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))

@@ -45,6 +45,7 @@ class AttemptResult:
         exception: The handler's exception, which a participant describes only to `amends dev`. It is never stored.
         full_limit: The limit, such as "threads", for which the participant turned the call away.
         queued_us: How long the attempt waited for a slot.
+        others_answered: It timed out while its instance replied to other calls, so only its handler is slow.
     """
 
     outcome: Outcome
@@ -62,6 +63,7 @@ class AttemptResult:
     row_withheld: bool = field(default=False, compare=False)
     exception: str = field(default="", compare=False, repr=False)
     full_limit: str = field(default="", compare=False)
+    others_answered: bool = field(default=False, compare=False)
     queued_us: int = field(default=0, compare=False)
 
 

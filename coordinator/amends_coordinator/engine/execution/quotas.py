@@ -185,7 +185,7 @@ class Quotas:
     def record_answer(self, name: str, answer: AttemptResult) -> None:
         """Shrink or grow a participant's limit after an attempt."""
         if answer.outcome is not Outcome.SUCCEEDED and not _got_reply(answer):
-            if answer.reason != FULL:
+            if answer.reason != FULL and not answer.others_answered:
                 self._unanswered(name)
             return
         quota = self._quotas.get(name)
