@@ -88,7 +88,7 @@ def test_start_and_wait(api: SagaApi, runner: CliRunner, saga: Saga, exit_code: 
     assert api.waits_before_end == 0
     assert "── authorize" in done.stdout
     assert "\nauthorize " in done.stdout
-    assert not done.stderr
+    assert done.stderr.count("needs an operator") == len(done.stderr.splitlines()) == exit_code
 
 
 def test_wait_reports_a_blocked_step_once(api: SagaApi, runner: CliRunner, monkeypatch) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from amends._shared.payloads.rules import is_repeated
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
-from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
+from amends_coordinator.definitions.protobuf.fields import is_map
 from amends_coordinator.definitions.validation.step_order import MAX_STEPS
 
 if TYPE_CHECKING:
