@@ -19,6 +19,23 @@ T = TypeVar("T")
 _Jobs: TypeAlias = "SimpleQueue[tuple[Future[Any], Callable[[], object]] | None]"
 
 
+class _Worker(threading.Thread):
+    """A daemon thread that does not pass that flag on, so the exit still waits for a thread that a handler starts."""
+
+    def __init__(self, **options: Any) -> None:
+        self._passed_on, self._is_running = threading.current_thread().daemon, False
+        super().__init__(**options)
+
+    def run(self) -> None:
+        self._is_running = True
+        super().run()
+
+    @property
+    def daemon(self) -> bool:  # type: ignore[override]  # the stubs declare this property as an attribute
+        """A new thread copies this from the current one."""
+        return self._passed_on if self._is_running and threading.current_thread() is self else True
+
+
 class ThreadPool(ThreadPoolExecutor):
     """Runs jobs in daemon threads. It is a `ThreadPoolExecutor` only because asyncio demands that of its default.
 
@@ -30,6 +47,8 @@ class ThreadPool(ThreadPoolExecutor):
         thread_name_prefix: The start of their names.
         unfinished: Holds the future of each job until it is done, for `abandon`. Pools may share it.
     """
+
+    _thread_class: type[threading.Thread] = _Worker
 
     def __init__(self, max_workers: int, thread_name_prefix: str, unfinished: set[Future[Any]] | None = None) -> None:
         self._limit, self._prefix, self._unfinished = max_workers, thread_name_prefix, unfinished
@@ -46,7 +65,7 @@ class ThreadPool(ThreadPoolExecutor):
                 raise RuntimeError("cannot schedule new futures after shutdown")
             if not self._idle.acquire(blocking=False) and len(self._workers) < self._limit:
                 name = f"{self._prefix}_{len(self._workers)}"
-                worker = threading.Thread(target=_worker, args=(self._jobs, self._idle), name=name, daemon=True)
+                worker = self._thread_class(target=_worker, args=(self._jobs, self._idle), name=name, daemon=True)
                 worker.start()  # If this fails, the job must not be queued.
                 self._workers.append(worker)
             if self._unfinished is not None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -59,3 +61,23 @@ async def test_run_sync_raises_if_coroutine_suspends() -> None:
 
     with pytest.raises(RuntimeError, match="there is no event loop"):
         run_sync(waits())
+
+
+EXITING = """
+import threading
+from amends._shared.threads import ThreadPool
+
+def send_mail():
+    threading.main_thread().join()
+    threading.Event().wait(0.2)
+    print("sent")
+
+pool = ThreadPool(2, "handler")
+pool.submit(threading.Event().wait)
+pool.submit(lambda: threading.Thread(target=send_mail).start()).result()
+"""
+
+
+@pytest.mark.slow
+def test_exit_waits_for_a_handlers_own_thread_but_not_for_a_stuck_handler() -> None:
+    assert subprocess.check_output([sys.executable, "-c", EXITING], timeout=BOUND_S) == b"sent\n"

@@ -167,12 +167,11 @@ class StepCalls:
         if not (call.method.sync or call.method.limits):
             return await self._run_timed(call, step)
         permit = await self._limiter.acquire(call.method, step)
-        token = around_saga_wait.set(partial(self._limiter.saga_wait, permit))
+        around_saga_wait.set(partial(self._limiter.saga_wait, permit))  # It does nothing after the release.
         try:
             return await call.executor.run(self._run_timed(call, step))
         finally:
             self._limiter.release(permit)
-            around_saga_wait.reset(token)
 
     async def _run_timed(self, call: Call, step: StepContext | None) -> Verdict:
         """Run the handler in its span, and deal with a timeout that is too short for it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
 from amends._shared.threads import ThreadPool
@@ -13,6 +14,8 @@ LONGEST_SHUTDOWN_S = 10.0
 
 class DaemonPool(ThreadPool):
     """A pool whose shutdown waits for a limited time."""
+
+    _thread_class = threading.Thread  # A deadlocked thread that a handler starts must not keep a test alive either.
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """See `concurrent.futures.Executor`. The wait ends early if the remaining threads all wait for a lock."""
