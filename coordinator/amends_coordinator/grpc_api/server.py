@@ -65,6 +65,9 @@ PAYLOAD_METHODS = frozenset(
 READ_PREFIXES = ("Get", "List", "Wait", "Watch", "ServerReflection")
 """A read-only server has only the methods with these names."""
 
+PENDING_REQUEST_COUNT = 10_000
+"""How many calls may wait for the event loop to accept them. By default, gRPC cancels calls at random above 1,000."""
+
 FLUSH_S = 0.5
 """Time for the last responses to be sent at shutdown. Open streams are then cancelled."""
 
@@ -189,6 +192,8 @@ def _options(settings: ApiSettings) -> list[tuple[str, int]]:
         # Waiting clients may send a keepalive ping every 5 s.
         ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
         ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.server.max_pending_requests", PENDING_REQUEST_COUNT),
+        ("grpc.server.max_pending_requests_hard_limit", PENDING_REQUEST_COUNT),
         *METADATA_OPTIONS,
     ]
 

@@ -34,7 +34,7 @@ from amends._client.open_saga import OpenSaga
 from amends._client.session import Session
 from amends._client.start_requests import StoredStart, start_request
 from amends._client.step_requests import StepRequests
-from amends._client.transport import LARGE_INPUT_BYTES, Timeouts, Transport
+from amends._client.transport import BUSY_LIMIT_S, LARGE_INPUT_BYTES, Timeouts, Transport
 from amends._connection.channel import AnyCredentials, check_target
 from amends._connection.credentials import Credentials
 from amends._definition.options import check_duration, check_identifier, check_instant, check_type
@@ -85,8 +85,9 @@ class SagaClient:
         credentials: `Credentials`, or gRPC channel credentials. None means plaintext and anonymous.
         options: gRPC channel options that override the defaults.
         call_timeout: The deadline of one attempt of a call.
-        unavailable_timeout: How long to retry while the coordinator is unavailable. The default is 10 s for a call
-            and unlimited for an established `watch`. A wait for an outcome uses its own `timeout` instead.
+        unavailable_timeout: How long to retry while the coordinator is unavailable. The default is 10 s for a call,
+            5 min if the coordinator is only overloaded, and unlimited for an established `watch`. A wait for an
+            outcome uses its own `timeout` instead.
 
     Raises:
         InvalidAddressError: The target is malformed.
@@ -113,6 +114,7 @@ class SagaClient:
             call_s=min(call_timeout, MAX_CALL_TIMEOUT).total_seconds(),
             unavailable_s=unavailable_timeout.total_seconds() if unavailable_timeout else 10.0,
             watch_unavailable_s=unavailable_timeout.total_seconds() if unavailable_timeout else math.inf,
+            busy_s=0.0 if unavailable_timeout else BUSY_LIMIT_S,
         )
         self._new_saga_id = new_saga_id
         self._new_requests: Callable[[str], StepRequests] = StepRequests

@@ -139,7 +139,7 @@ class Session:
                 outage = outage or Outage(transport.notices, transport.spare_count)
                 if error.reason == "SAGA_BUSY":  # a later error of another kind must not lower the limit again
                     limit_s = max(limit_s, MIN_BUSY_LIMIT_S)
-                if not await outage.back_off(error, limit_s=limit_s):
+                if not await outage.back_off(error, limit_s=max(limit_s, transport.busy_limit_s(error))):
                     raise
 
     def not_running(self, failure: Failure | None = None) -> SagaNotRunningError:
@@ -170,11 +170,12 @@ class Session:
         transport, request = self.transport, KeepSagaAliveRequest(saga_id=self.saga_id, driver=self._driver)
         # A short deadline leaves time to reach another node if this one is frozen.
         timeout_s = min(max(interval_s, MIN_HEARTBEAT_DEADLINE_S), transport.timeouts.call_s)
+        urgent = interval_s < transport.timeouts.call_s  # a frozen node keeps the send window shut for that long
         delay_s = interval_s
         while True:
             await asyncio.sleep(delay_s)
             try:
-                response = await transport.call_once(self.rpcs.KeepSagaAlive, request, timeout_s=timeout_s)
+                response = await transport.call_once(self.rpcs.KeepSagaAlive, request, timeout_s=timeout_s, urgent=urgent)
             except (ClientClosedError, DriverReplacedError):
                 return  # the saga's next request raises the same error
             except CoordinatorError:

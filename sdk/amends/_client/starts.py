@@ -128,6 +128,7 @@ class StartBatcher:
         unary: Callable[[Any], Awaitable[Any]],
     ) -> Any:
         """Make one attempt of a client-driven request. `unary` makes the fallback call with a whole request."""
+        attempt.sent_s = asyncio.get_running_loop().time()  # it may have waited for the send window
         if self._enabled and not attempt.is_retry and type(request) in _CLIENT_DRIVEN:
             method, response_class = _CLIENT_DRIVEN[type(request)]
             with suppress(StreamEndedError):

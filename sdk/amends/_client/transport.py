@@ -21,6 +21,7 @@ from grpc import StatusCode
 from amends import errors
 from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
+from amends._client.send_window import WINDOW_SIZE, SendWindow
 from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
 from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._connection.credentials import Credentials
@@ -31,7 +32,7 @@ from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
+from amends.v1.saga_service_pb2 import GetSagaRequest, OpenSagaRequest, StartSagaRequest, StartSagaResponse
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 Request = TypeVar("Request")
@@ -43,6 +44,9 @@ LARGE_START_COUNT = 16
 """A client sends this many starts with a large input at once. More would only wait in the coordinator's memory."""
 PROBE_WAIT_S = 0.1
 """The server-side wait of a retried long poll. It is short so that a response arrives before any proxy times out."""
+BUSY_LIMIT_S = 300.0
+"""By default, how long to retry a request while the coordinator is too busy for it but answers others."""
+_HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 _SMALL_REQUEST = ((headers.SMALL_REQUEST, "1"),)
 _NODE_FAILURES = ("NO_COORDINATOR", "NO_ANSWER", "STOPPING", "LEDGER_UNAVAILABLE")
 
@@ -54,6 +58,8 @@ class Timeouts:
     call_s: float = 10.0
     unavailable_s: float = 10.0
     watch_unavailable_s: float = math.inf
+    busy_s: float = 0.0
+    """See `BUSY_LIMIT_S`."""
 
 
 class Outage:
@@ -118,6 +124,7 @@ class Transport:
         self.takes_outlines: bool = limit < 0  # Chunks lack a payload's marks, and so do an outline's placeholders.
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         self._large_starts = asyncio.Semaphore(LARGE_START_COUNT)
+        self._window = SendWindow(self._probe, math.inf if channel else WINDOW_SIZE)
         self._closed = False
         self._answered_s = -math.inf
 
@@ -139,16 +146,25 @@ class Transport:
         timeout_s: float | None = None,
         trace: Mapping[str, str] | None = None,
         driven: DrivenAttempt | None = None,
+        urgent: bool = False,
     ) -> Response:
-        """Make one attempt of a unary call. With `driven`, the request may travel on the start stream instead."""
+        """Make one attempt of a unary call.
+
+        With `driven`, the request may travel on the start stream instead. With `urgent`, it skips the send window.
+        """
         timeout_s = timeout_s or self.timeouts.call_s
         if self._closed:
             raise _closed_error(doing)
         unary = partial(self._unary, rpc, timeout_s, trace or {})
         if driven is None:
-            return await self._attempt(partial(unary, request), doing)
+            return await (self._attempt if urgent else self._queued_attempt)(partial(unary, request), doing)
         batched = partial(self.batcher.drive, request, driven, timeout_s=timeout_s, trace=trace or {}, unary=unary)
-        return cast("Response", await self._attempt(batched, doing))
+        is_start = isinstance(request, OpenSagaRequest)
+        return cast("Response", await self._queued_attempt(batched, doing, is_start=is_start))
+
+    def _probe(self) -> Awaitable[object]:
+        check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(_HEALTH_CHECK)
+        return check(b"", timeout=self.timeouts.call_s)
 
     def _unary(
         self,
@@ -230,7 +246,7 @@ class Transport:
         outage, maybe_started = None, False
         while True:
             try:
-                return await self._attempt(unary if outage else batched, doing)
+                return await self._queued_attempt(unary if outage else batched, doing, is_start=True)
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(self.notices, self.spare_count)
                 maybe_started |= error.reason not in {"NO_COORDINATOR", "OVERLOADED", "JWKS_UNAVAILABLE"}
@@ -264,7 +280,14 @@ class Transport:
         return f"{doing}: "
 
     def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
-        return 0.0 if error.status_code is StatusCode.DEADLINE_EXCEEDED else self.timeouts.unavailable_s
+        outage_s = 0.0 if error.status_code is StatusCode.DEADLINE_EXCEEDED else self.timeouts.unavailable_s
+        return max(outage_s, self.busy_limit_s(error))
+
+    def busy_limit_s(self, error: CoordinatorUnavailableError) -> float:
+        """Return how long to retry if load caused the error, or else 0."""
+        answers_others = time.monotonic() - self._answered_s < self.timeouts.call_s / 2
+        is_slow = error.status_code is StatusCode.DEADLINE_EXCEEDED and answers_others
+        return self.timeouts.busy_s if is_slow or error.reason == "OVERLOADED" else 0.0
 
     def _is_node_failure(self, error: grpc.aio.AioRpcError, sent_s: float) -> bool:
         if error.code() is StatusCode.DEADLINE_EXCEEDED:
@@ -275,6 +298,16 @@ class Transport:
         if reason == "NO_ANSWER":  # behind a single address, an interrupted call is usually a proxy's idle timeout
             return "," in self.target
         return reason in _NODE_FAILURES
+
+    async def _queued_attempt(
+        self, send: Callable[[], Awaitable[Response]], doing: str, *, is_start: bool = False
+    ) -> Response:
+        slot = self._window.acquire(is_start=is_start)
+        try:
+            await slot
+            return await self._attempt(send, doing)
+        finally:
+            self._window.release(slot)
 
     async def _attempt(self, send: Callable[[], Awaitable[Response]], doing: str) -> Response:
         task = asyncio.current_task()

@@ -1,0 +1,66 @@
+"""Flow control for a burst of requests. They wait in the client, where no deadline runs.
+
+Sent all at once, they would expire in the coordinator's accept queue, and their retries would keep that queue full. A
+limit on calls in flight does not work, because a long poll lasts as long as its saga. So the window counts only the
+requests that the coordinator may not have accepted yet. A gRPC server accepts calls in order, so the response to a
+health check confirms every request that was sent before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import grpc
+
+from amends._shared.tracing import untraced
+
+WINDOW_SIZE = 256
+
+
+class SendWindow:
+    """Admits one client's requests. `probe` makes one round trip to the coordinator."""
+
+    def __init__(self, probe: Callable[[], Awaitable[object]], size: float = WINDOW_SIZE) -> None:
+        self._probe, self._size = probe, size
+        self._unconfirmed: set[asyncio.Future[None]] = set()
+        self._starts: deque[asyncio.Future[None]] = deque()
+        self._others: deque[asyncio.Future[None]] = deque()
+        self._probing: asyncio.Task[None] | None = None
+
+    def acquire(self, *, is_start: bool) -> asyncio.Future[None]:
+        """Return a future that completes when the request may be sent. Running sagas go before new ones."""
+        slot = asyncio.get_running_loop().create_future()
+        (self._starts if is_start else self._others).append(slot)
+        self._admit()
+        if not slot.done() and self._probing is None:
+            with untraced():
+                self._probing = asyncio.create_task(self._probe_while_full(), name="probe the coordinator")
+        return slot
+
+    def release(self, slot: asyncio.Future[None]) -> None:
+        """Record that a request has ended or was cancelled."""
+        self._unconfirmed.discard(slot)
+        self._admit()
+
+    def _admit(self, *, everything: bool = False) -> None:
+        while (queue := self._others or self._starts) and (everything or len(self._unconfirmed) < self._size):
+            if not (slot := queue.popleft()).cancelled():
+                self._unconfirmed.add(slot)
+                slot.set_result(None)
+
+    async def _probe_while_full(self) -> None:
+        try:
+            with suppress(grpc.aio.BaseError):
+                while self._others or self._starts:
+                    sent = set(self._unconfirmed)
+                    await asyncio.sleep(0)  # the admitted requests go first
+                    await self._probe()
+                    self._unconfirmed -= sent
+                    self._admit()
+        finally:
+            # In an outage, the requests must fail together, and not one window after another.
+            self._probing = None
+            self._admit(everything=True)
