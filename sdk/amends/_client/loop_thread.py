@@ -20,6 +20,7 @@ from weakref import WeakSet
 from amends._connection.failover import FailoverChannel
 from amends._connection.green_threads import refuse_green_threads
 from amends._connection.poller import handle_loop_error
+from amends._shared import django_pools
 from amends._shared.threads import ThreadPool, running_loop
 from amends.errors import ClientClosedError, UnsupportedRuntimeError
 
@@ -53,11 +54,7 @@ class Runner:
                 "a blocking call on the client's own event loop would never return. In an async handler, use "
                 "`await asyncio.to_thread(...)` or `async with SagaClient(client.target)`"
             )
-        future = asyncio.run_coroutine_threadsafe(_call(work), self._loop)
-        try:
-            return future.result()
-        finally:
-            future.cancel()
+        return django_pools.block_on(lambda: asyncio.run_coroutine_threadsafe(_call(work), self._loop))
 
     def call(self, function: Callable[[], T]) -> T:
         """Call a plain function on the loop."""

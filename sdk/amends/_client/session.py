@@ -175,7 +175,9 @@ class Session:
         while True:
             await asyncio.sleep(delay_s)
             try:
-                response = await transport.call_once(self.rpcs.KeepSagaAlive, request, timeout_s=timeout_s, urgent=urgent)
+                response = await transport.call_once(
+                    self.rpcs.KeepSagaAlive, request, timeout_s=timeout_s, urgent=urgent
+                )
             except (ClientClosedError, DriverReplacedError):
                 return  # the saga's next request raises the same error
             except CoordinatorError:

@@ -26,13 +26,20 @@ from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
 from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
-from amends._shared import headers
+from amends._shared import django_pools, headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import GetSagaRequest, OpenSagaRequest, StartSagaRequest, StartSagaResponse
+from amends.v1.saga_service_pb2 import (
+    ExecuteStepRequest,
+    GetSagaRequest,
+    OpenSagaRequest,
+    StartSagaRequest,
+    StartSagaResponse,
+    WaitSagaRequest,
+)
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 Request = TypeVar("Request")
@@ -156,11 +163,14 @@ class Transport:
         if self._closed:
             raise _closed_error(doing)
         unary = partial(self._unary, rpc, timeout_s, trace or {})
-        if driven is None:
-            return await (self._attempt if urgent else self._queued_attempt)(partial(unary, request), doing)
-        batched = partial(self.batcher.drive, request, driven, timeout_s=timeout_s, trace=trace or {}, unary=unary)
-        is_start = isinstance(request, OpenSagaRequest)
-        return cast("Response", await self._queued_attempt(batched, doing, is_start=is_start))
+        send: Callable[[], Awaitable[Response]] = partial(unary, request)
+        if driven is not None:
+            send = partial(self.batcher.drive, request, driven, timeout_s=timeout_s, trace=trace or {}, unary=unary)
+        if urgent:
+            return await self._attempt(send, doing)
+        if isinstance(request, WaitSagaRequest | ExecuteStepRequest):
+            return await django_pools.wait(lambda: self._queued_attempt(send, doing), doing)
+        return await self._queued_attempt(send, doing, is_start=isinstance(request, OpenSagaRequest))
 
     def _probe(self) -> Awaitable[object]:
         check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(_HEALTH_CHECK)
@@ -246,7 +256,8 @@ class Transport:
         outage, maybe_started = None, False
         while True:
             try:
-                return await self._queued_attempt(unary if outage else batched, doing, is_start=True)
+                attempt = partial(self._queued_attempt, unary if outage else batched, doing, is_start=True)
+                return await (django_pools.wait(attempt, doing) if waits else attempt())
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(self.notices, self.spare_count)
                 maybe_started |= error.reason not in {"NO_COORDINATOR", "OVERLOADED", "JWKS_UNAVAILABLE"}
@@ -269,8 +280,9 @@ class Transport:
         with untraced():  # a watch can last for days
             call = rpc(request, metadata=self._metadata)
         self._streams.add(call)
+        read = partial(self._attempt, call.read, doing)
         try:
-            while (response := await self._attempt(call.read, doing)) is not grpc.aio.EOF:
+            while (response := await django_pools.wait(read, doing)) is not grpc.aio.EOF:
                 yield cast("Response", response)
         finally:
             self._streams.discard(call)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from amends._inference.database_writes import watch_django_connections
+from amends._shared import django_pools
 from amends.participant._wire import log
 
 if TYPE_CHECKING:
@@ -63,7 +64,8 @@ def around_sync_call() -> Generator[None]:
     held = [each for each in before if each.in_atomic_block]
     _for_each([each for each in before if each not in held], _recycle)
     try:
-        yield
+        with django_pools.running_handler(django_pools.own_connections().copy):
+            yield
     finally:
         if after := [each for each in _own_connections() if each not in held]:
             _for_each(after, _recycle)
@@ -79,7 +81,8 @@ async def around_async_call() -> AsyncGenerator[None]:
     try:
         if _queue(lambda: _recycle_shared(own_calls=1)):
             await asyncio.sleep(0)  # The task submits its work before the handler can.
-        yield
+        with django_pools.running_handler(_known_shared):
+            yield
     finally:
         _async_calls.discard(call)
         _in_async_call.reset(token)
@@ -134,6 +137,7 @@ def _recycle(connection: BaseDatabaseWrapper) -> None:
     while connection.in_atomic_block:  # The handler entered a block and never left it.
         transaction.atomic(using=connection.alias).__exit__(Error, None, None)
     connection.close_if_unusable_or_obsolete()
+    django_pools.mark_idle(connection)
 
 
 def _queue(work: Callable[[], None]) -> bool:
@@ -170,6 +174,11 @@ def _on_connection(connection: BaseDatabaseWrapper, **_: Any) -> None:
             _others.add(connection)
 
 
+def _known_shared() -> list[BaseDatabaseWrapper]:
+    with _lock:
+        return list(_shared)
+
+
 def _shared_connections() -> list[BaseDatabaseWrapper]:
     from django.db import connections
 
@@ -190,6 +199,7 @@ def _close_if_unusable(connection: BaseDatabaseWrapper) -> None:
         connection.close_if_unusable_or_obsolete()
     finally:
         connection.close_at = close_at
+        django_pools.mark_idle(connection)
 
 
 def _close_shared() -> None:

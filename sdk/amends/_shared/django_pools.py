@@ -1,0 +1,201 @@
+"""Keeps the callers that wait for a saga from holding the Django connection pool that its steps need.
+
+Django keeps a pooled connection until its request ends. A waiting caller returns it early, but only if this process's
+handlers lack one, because the caller's next query then gets another session. A connection with a transaction or other
+session state cannot be returned. If such connections fill the pool while a handler waits, the newest wait is refused.
+
+Only a connection's own thread uses it here. That is the blocked thread of a sync caller, or else the caller's thread of
+`sync_to_async`. Nothing here imports Django before the application has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import time
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+
+from amends._shared.threads import running_loop
+from amends.errors import UnsupportedRuntimeError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Generator
+    from concurrent.futures import Future
+
+T = TypeVar("T")
+Connection: TypeAlias = Any  # Django's PostgreSQL `DatabaseWrapper`, whose pool comes from an optional package
+
+FIRST_CHECK_S, MAX_CHECK_INTERVAL_S = 0.02, 0.5
+STARVED_S = 2.0
+"""A handler that has waited this long for a connection is starved. The default timeout of its call is 5 s."""
+
+# Django itself sets the time zone of each pooled connection.
+_HAS_SESSION_STATE = """
+    SELECT EXISTS (SELECT FROM pg_cursors WHERE is_holdable)
+        OR EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())
+        OR EXISTS (SELECT FROM pg_class WHERE relnamespace = pg_my_temp_schema())
+        OR EXISTS (SELECT FROM pg_settings WHERE source = 'session' AND name <> 'TimeZone')
+        OR EXISTS (SELECT FROM pg_listening_channels())
+"""
+
+_lock = threading.Lock()
+_handlers: dict[object, Callable[[], list[Connection]]] = {}
+_held: list[_Held] = []
+_blocked: ContextVar[dict[Connection, SimpleQueue[_Held | None]]] = ContextVar("amends_blocked_connections")
+"""The connections of the thread that is blocked on the current task, each with that thread's queue."""
+
+
+def own_connections() -> list[Connection]:
+    """Return this thread's connections to the databases that have a pool, whether or not they are open."""
+    if not (aliases := _pooled_aliases()):
+        return []
+    from django.db import connections
+
+    return [connections[alias] for alias in aliases]
+
+
+def mark_idle(connection: Connection) -> None:
+    """Clear `close_at`. Django sets it just before it asks the pool, so it then tells since when a thread waits."""
+    if connection.connection is None:
+        connection.close_at = None
+
+
+@contextmanager
+def running_handler(connections: Callable[[], list[Connection]]) -> Generator[None]:
+    """Wrap a handler that may ask the pool for these connections."""
+    _handlers[key := object()] = connections
+    try:
+        yield
+    finally:
+        del _handlers[key]
+
+
+def block_on(submit: Callable[[], Future[T]]) -> T:
+    """Start work on an event loop and return its result. Meanwhile, return this thread's connections on request."""
+    requests: SimpleQueue[_Held | None] = SimpleQueue()
+    blocked = {} if running_loop() else dict.fromkeys(_open_connections(), requests)
+    token = _blocked.set(blocked)
+    future = submit()
+    try:
+        if blocked:
+            future.add_done_callback(lambda _: requests.put(None))
+            while (held := requests.get()) is not None:
+                held.release()
+        return future.result()
+    finally:
+        future.cancel()
+        blocked.clear()  # tasks that the work started keep its context
+        _blocked.reset(token)
+
+
+def wait(work: Callable[[], Awaitable[T]], doing: str) -> Awaitable[T]:
+    """Await a request that waits for a saga. Raises `UnsupportedRuntimeError` if the wait deadlocks a pool."""
+    return _wait(work, doing) if _pooled_aliases() else work()
+
+
+class _Held:
+    """A waiting caller's connection. `requests` is the queue of its thread, if that thread is blocked."""
+
+    def __init__(self, connection: Connection, requests: SimpleQueue[_Held | None] | None = None) -> None:
+        self.connection, self.requests = connection, requests
+        self.is_pinned: bool = not connection.autocommit
+
+    def release(self) -> None:
+        """Return the connection to its pool, unless that would lose something. Call this in its thread."""
+        from django.db import Error
+
+        if self.connection.connection is None or not self.connection.autocommit:
+            return
+        with suppress(Error), self.connection.cursor() as cursor:  # a broken connection has nothing to lose
+            cursor.execute(_HAS_SESSION_STATE)
+            self.is_pinned = cursor.fetchone()[0]
+        if not self.is_pinned:
+            self.connection.close()
+            mark_idle(self.connection)
+
+    def is_needed(self, doing: str) -> bool:
+        """Return whether to release the connection. Raises `UnsupportedRuntimeError` in a deadlock."""
+        alias, pool = self.connection.alias, self.connection.pool
+        if self.connection.connection is None or not _handlers or not pool.get_stats()["requests_waiting"]:
+            return False
+        with _lock:
+            held = [each for each in _held if each.connection.alias == alias and each.connection.connection]
+        if not self.is_pinned:
+            return len({each.connection for each in held}) >= pool.max_size or _is_handler_starved(alias)
+        pinned = {each.connection for each in held if each.is_pinned}
+        if len(pinned) >= pool.max_size and held[-1] is self and _is_handler_starved(alias):
+            raise UnsupportedRuntimeError(
+                f"{doing}: a step needs a connection to the database {alias!r}, but all {pool.max_size} in Django's "
+                "pool belong to callers that wait for a saga inside a transaction, or with a cursor, lock or other "
+                "session state. Wait after the block, use amends.django.start_saga, or raise the pool's max_size. "
+                "Under ATOMIC_REQUESTS add @transaction.non_atomic_requests. A saga that has started keeps running"
+            )
+        return False
+
+
+async def _wait(work: Callable[[], Awaitable[T]], doing: str) -> T:
+    limit = asyncio.timeout(None)
+    watching = asyncio.create_task(_watch(limit, doing), name="watch Django's connection pools")
+    try:
+        async with limit:
+            await asyncio.sleep(0)
+            if watching.done() and (refusal := watching.result()) is not None:
+                raise refusal  # the deadlock exists already, so nothing is sent
+            return await work()
+    except TimeoutError:
+        if limit.expired() and (refusal := watching.result()) is not None:
+            raise refusal from None
+        raise
+    finally:
+        watching.cancel()
+
+
+async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError | None:
+    """Release the caller's connections when they are needed. In a deadlock, expire `limit` and return the error."""
+    from asgiref.sync import sync_to_async
+
+    own, delay_s = [_Held(*each) for each in _blocked.get({}).copy().items()], FIRST_CHECK_S
+    if not own:
+        await asyncio.sleep(delay_s)
+        with suppress(RuntimeError):  # the thread has ended, or is itself the caller
+            own = [_Held(each) for each in await sync_to_async(_open_connections)()]
+    with _lock:
+        _held.extend(own)
+    try:
+        while any(each.connection.connection for each in own):
+            for each in [each for each in own if each.is_needed(doing)]:
+                if each.requests is None:
+                    await sync_to_async(each.release)()
+                else:
+                    each.requests.put(each)
+            await asyncio.sleep(delay_s := min(2 * delay_s, MAX_CHECK_INTERVAL_S))
+    except UnsupportedRuntimeError as refusal:
+        limit.reschedule(0)
+        return refusal
+    finally:
+        with _lock:
+            _held[:] = [each for each in _held if each not in own]
+    return None
+
+
+def _is_handler_starved(alias: str) -> bool:
+    connections = (each for find in _handlers.copy().values() for each in find())
+    asked_s = (each.close_at for each in connections if each.alias == alias and each.connection is None)
+    return any(each is not None and each < time.monotonic() - STARVED_S for each in asked_s)
+
+
+def _open_connections() -> list[Connection]:
+    return [each for each in own_connections() if each.connection is not None and each.vendor == "postgresql"]
+
+
+def _pooled_aliases() -> list[str]:
+    if "django.db" not in sys.modules:
+        return []
+    from django.conf import settings
+
+    databases: dict[str, Any] = settings.DATABASES if settings.configured else {}
+    return [alias for alias, each in databases.items() if each.get("OPTIONS", {}).get("pool")]
