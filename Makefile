@@ -174,6 +174,10 @@ fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to both databases, 
 chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, then audit (minutes; or ARGS=--short)
 	@$(RUN)/python -m tests.verification.chaos $(ARGS)
 
+.PHONY: soak
+soak: $(VENV)/.ready ## Run bursts of sagas on default settings, and count repeated work (minutes; or ARGS=--short)
+	@$(RUN)/python -m tests.verification.soak $(ARGS)
+
 .PHONY: fault-matrix
 fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example sagas
 	@$(RUN)/python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER \

@@ -162,6 +162,9 @@ async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError 
     if not own:
         await asyncio.sleep(delay_s)
         with suppress(RuntimeError):  # the thread has ended, or is itself the caller
+            if _blocked.get(None) is not None:
+                # asgiref ignores the context of another thread until a call has carried it over.
+                await sync_to_async(lambda: None, thread_sensitive=False)()
             own = [_Held(each) for each in await sync_to_async(_open_connections)()]
     with _lock:
         _held.extend(own)
