@@ -16,15 +16,18 @@ from contextlib import suppress
 import grpc
 
 from amends._shared.tracing import untraced
+from amends.errors import AmendsError
 
-WINDOW_SIZE = 256
+WINDOW_SIZE, MAX_GROWTH = 32, 16
+FAST_PROBE_S = 0.1
+"""The window doubles after a probe that is this fast, and halves after any other. Each burst begins with the least."""
 
 
 class SendWindow:
-    """Admits one client's requests. `probe` makes one round trip to the coordinator."""
+    """Admits one client's requests. `probe` makes one round trip to the coordinator, or raises in an outage."""
 
     def __init__(self, probe: Callable[[], Awaitable[object]], size: float = WINDOW_SIZE) -> None:
-        self._probe, self._size = probe, size
+        self._probe, self._least_size, self._size = probe, size, size
         self._unconfirmed: set[asyncio.Future[None]] = set()
         self._starts: deque[asyncio.Future[None]] = deque()
         self._others: deque[asyncio.Future[None]] = deque()
@@ -44,6 +47,8 @@ class SendWindow:
         """Record that a request has ended or was cancelled."""
         self._unconfirmed.discard(slot)
         self._admit()
+        if not self._unconfirmed:
+            self._size = self._least_size
 
     def _admit(self, *, everything: bool = False) -> None:
         while (queue := self._others or self._starts) and (everything or len(self._unconfirmed) < self._size):
@@ -52,12 +57,15 @@ class SendWindow:
                 slot.set_result(None)
 
     async def _probe_while_full(self) -> None:
+        now = asyncio.get_running_loop().time
         try:
-            with suppress(grpc.aio.BaseError):
+            with suppress(AmendsError, grpc.aio.UsageError):
                 while self._others or self._starts:
-                    sent = set(self._unconfirmed)
+                    sent, sent_s = set(self._unconfirmed), now()
                     await asyncio.sleep(0)  # the admitted requests go first
                     await self._probe()
+                    size = self._size * (2 if now() - sent_s < FAST_PROBE_S else 0.5)
+                    self._size = min(max(size, self._least_size), MAX_GROWTH * self._least_size)
                     self._unconfirmed -= sent
                     self._admit()
         finally:

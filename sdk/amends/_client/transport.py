@@ -172,9 +172,20 @@ class Transport:
             return await django_pools.wait(lambda: self._queued_attempt(send, doing), doing)
         return await self._queued_attempt(send, doing, is_start=isinstance(request, OpenSagaRequest))
 
-    def _probe(self) -> Awaitable[object]:
+    async def _probe(self) -> None:
         check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(_HEALTH_CHECK)
-        return check(b"", timeout=self.timeouts.call_s)
+        generation, sent_s = self.failover.generation, time.monotonic()
+        try:
+            await check(b"", timeout=self.timeouts.call_s)
+        except grpc.aio.AioRpcError as error:
+            error.__traceback__ = None  # as in `_attempt`
+            if not self._answers_others():
+                if self._is_node_failure(error, sent_s):
+                    await self.failover.fail_over(generation)
+                raise _translate(error, self.target, "") from None
+
+    def _answers_others(self) -> bool:
+        return time.monotonic() - self._answered_s < self.timeouts.call_s / 2
 
     def _unary(
         self,
@@ -297,8 +308,7 @@ class Transport:
 
     def busy_limit_s(self, error: CoordinatorUnavailableError) -> float:
         """Return how long to retry if load caused the error, or else 0."""
-        answers_others = time.monotonic() - self._answered_s < self.timeouts.call_s / 2
-        is_slow = error.status_code is StatusCode.DEADLINE_EXCEEDED and answers_others
+        is_slow = error.status_code is StatusCode.DEADLINE_EXCEEDED and self._answers_others()
         return self.timeouts.busy_s if is_slow or error.reason == "OVERLOADED" else 0.0
 
     def _is_node_failure(self, error: grpc.aio.AioRpcError, sent_s: float) -> bool:

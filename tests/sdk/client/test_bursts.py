@@ -29,7 +29,7 @@ def rpc_error(code, reason=""):
 async def test_running_sagas_go_first_and_long_polls_leave_the_window():
     responses = asyncio.Queue()
     window = SendWindow(responses.get, size=2)
-    starts = [window.acquire(is_start=True) for _ in range(6)]
+    starts = [window.acquire(is_start=True) for _ in range(8)]
     step = window.acquire(is_start=False)
     window.release(starts[0])
     assert step.done()
@@ -38,14 +38,15 @@ async def test_running_sagas_go_first_and_long_polls_leave_the_window():
     starts[2].cancel()
     responses.put_nowait(None)
     await eventually(starts[4].done, what="the next window")
-    assert not starts[5].done()
+    assert not starts[7].done()
     responses.put_nowait(None)
-    await eventually(starts[5].done, what="the next window")
+    responses.put_nowait(None)
+    await eventually(starts[7].done, what="the next window")
 
 
 async def test_an_outage_opens_the_window_for_all_requests():
     async def probe():
-        raise rpc_error(grpc.StatusCode.UNAVAILABLE)
+        raise CoordinatorUnavailableError("down", reason="NO_COORDINATOR", status_code=grpc.StatusCode.UNAVAILABLE)
 
     window = SendWindow(probe, size=1)
     slots = [window.acquire(is_start=True) for _ in range(9)]

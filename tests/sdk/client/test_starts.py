@@ -13,7 +13,7 @@ import pytest
 from opentelemetry import trace
 
 from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError
-from amends._client import starts
+from amends._client import starts, transport
 from amends._shared import batching
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
@@ -80,7 +80,8 @@ def ids_of(frames: list[pb.OpenStartsRequest]) -> list[list[str]]:
     return [[StartSagaRequest.FromString(start.request).saga_id for start in frame.starts] for frame in frames]
 
 
-async def test_frames_respect_count_and_size_limits(coordinator: HoldingCoordinator) -> None:
+async def test_frames_respect_count_and_size_limits(coordinator: HoldingCoordinator, monkeypatch) -> None:
+    monkeypatch.setattr(transport, "WINDOW_SIZE", 1_000)
     start_service = FakeStartService(coordinator)
     async with batching_client(coordinator, start_service) as client:
         names = [f"trip-{number}" for number in range(1, 601)]
