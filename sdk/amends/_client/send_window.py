@@ -20,7 +20,7 @@ from amends.errors import AmendsError
 
 WINDOW_SIZE, MAX_GROWTH = 32, 16
 FAST_PROBE_S = 0.1
-"""The window doubles after a probe that is this fast, and halves after any other. Each burst begins with the least."""
+"""The window grows after a probe that is this fast, and halves after any other. A burst begins at `WINDOW_SIZE`."""
 
 
 class SendWindow:
@@ -64,7 +64,7 @@ class SendWindow:
                     sent, sent_s = set(self._unconfirmed), now()
                     await asyncio.sleep(0)  # the admitted requests go first
                     await self._probe()
-                    size = self._size * (2 if now() - sent_s < FAST_PROBE_S else 0.5)
+                    size = self._size * (1.25 if now() - sent_s < FAST_PROBE_S else 0.5)
                     self._size = min(max(size, self._least_size), MAX_GROWTH * self._least_size)
                     self._unconfirmed -= sent
                     self._admit()
