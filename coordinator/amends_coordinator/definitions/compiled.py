@@ -26,6 +26,7 @@ from amends_coordinator.definitions.bindings.builders import (
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.bindings.entry import entry_checks
 from amends_coordinator.definitions.bindings.flow import FlowReaders, check_single_answer
+from amends_coordinator.definitions.bindings.response_reads import response_reads
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Path, Sender, complete
@@ -36,7 +37,6 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import PathError, find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.definitions.versions.response_reads import response_reads
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

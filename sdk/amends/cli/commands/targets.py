@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeGuard
+from typing import Any, TypeGuard, cast
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
@@ -87,7 +87,7 @@ def services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
         if type(value) is Service and value.steps:
             found += read_servicer(value)
         elif issubclass(type(value), type):
-            found += services_of_class(value)
+            found += services_of_class(cast("type", value))
     return list({each.name: each for each in found if not each.name.startswith(("grpc.", "amends."))}.values())
 
 
