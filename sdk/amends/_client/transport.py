@@ -133,7 +133,7 @@ class Transport:
         self._large_starts = asyncio.Semaphore(LARGE_START_COUNT)
         self._window = SendWindow(self._probe, math.inf if channel else WINDOW_SIZE)
         self._closed = False
-        self._answered_s = -math.inf
+        self._answered_s = self._probed_s = -math.inf
 
     async def close(self) -> None:
         """Close the channel. Calls in flight raise `ClientClosedError`."""
@@ -177,9 +177,12 @@ class Transport:
         generation, sent_s = self.failover.generation, time.monotonic()
         try:
             await check(b"", timeout=self.timeouts.call_s)
+            self._probed_s = time.monotonic()
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # as in `_attempt`
-            if not self._answers_others():
+            # A window of long polls gets no answers, so one expired probe after a good one is not yet an outage.
+            follows_success = sent_s - self._probed_s < self.timeouts.call_s / 2
+            if not (self._answers_others() or (follows_success and error.code() is StatusCode.DEADLINE_EXCEEDED)):
                 if self._is_node_failure(error, sent_s):
                     await self.failover.fail_over(generation)
                 raise _translate(error, self.target, "") from None
