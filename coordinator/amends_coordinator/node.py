@@ -117,7 +117,7 @@ class Coordinator:
             catalog=catalog,
             settings=_engine_settings(settings),
             node=self.node,
-            router=VersionRouter(self._registry, self._registry.history, has_embedded_peers=has_embedded_peers),
+            router=VersionRouter(self._registry, has_embedded_peers=has_embedded_peers),
         )
         dependencies = ApiDependencies(
             settings=replace(api_settings(settings, security), development=on_event is not None),

@@ -135,6 +135,12 @@ def _register_participant(principal: Principal, request: Any) -> None:
     _own_code(principal, request)
 
 
+def _list_incompatibilities(principal: Principal, request: Any) -> None:
+    if not request.name:
+        raise PermissionDeniedError("checking code needs the participant's name (--participant), or the viewer role")
+    _own_code(principal, request)
+
+
 def _own_code(principal: Principal, request: Any) -> None:
     principal.require("participants", request.name)
     for service in request.services:
@@ -184,7 +190,7 @@ _BY_SERVICE = {
         "RegisterParticipant": Policy(_OPERATORS, Role.PARTICIPANT, _register_participant),
         "DeregisterParticipant": Policy(_OPERATORS, Role.PARTICIPANT, _deregister_participant),
         "ListParticipants": VIEW,
-        "ListIncompatibilities": Policy(_VIEWERS, Role.PARTICIPANT, _own_code),
+        "ListIncompatibilities": Policy(_VIEWERS, Role.PARTICIPANT, _list_incompatibilities),
     },
     "amends.v1.OperatorService": {
         "ListDeadLetters": VIEW,

@@ -17,7 +17,11 @@ from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.operator_service_pb2 import GetCallerRequest, ListAuditEntriesRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, RegisterParticipantRequest
+from amends.v1.registry_service_pb2 import (
+    DeregisterParticipantRequest,
+    ListIncompatibilitiesRequest,
+    RegisterParticipantRequest,
+)
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from tests.support.security import INPUT, SERVICE, as_environment, store
@@ -94,6 +98,15 @@ async def test_participant_registers_only_what_it_is_granted(site):
             request = RegisterParticipantRequest(**{"name": "vault", "services": [SERVICE]} | changes)
             await assert_denied(registry.RegisterParticipant(request), text)
         await assert_denied(registry.DeregisterParticipant(DeregisterParticipantRequest(name="vault")), "operator role")
+
+
+async def test_participant_checks_only_its_own_code(secured):
+    code = {"services": [SERVICE], "descriptors": store.definition().descriptors}
+    async with secured.channel("vault") as channel:
+        check = RegistryServiceStub(channel).ListIncompatibilities
+        assert not (await check(ListIncompatibilitiesRequest(name="vault", **code))).incompatibilities
+        await assert_denied(check(ListIncompatibilitiesRequest(name="payments", **code)), "`participants` grant")
+        await assert_denied(check(ListIncompatibilitiesRequest(**code)), "--participant")
 
 
 async def test_audit_log_names_the_principal(secured):

@@ -57,7 +57,7 @@ async def code_of(channel, method, request):
 
 async def snapshot(site):
     async with site.channel("operator") as channel:
-        methods = [name for name in POLICIES if "/List" in name and not name.endswith("Nodes")]
+        methods = [name for name in POLICIES if "/List" in name and not name.endswith(("Nodes", "Incompatibilities"))]
         lists = {name: await channel.unary_unary(f"/{name}")(b"") for name in methods}
         get = channel.unary_unary("/amends.v1.SagaService/GetSaga", GetSagaRequest.SerializeToString)
         return lists, await get(GetSagaRequest(saga_id="s1"))

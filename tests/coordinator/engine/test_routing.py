@@ -26,12 +26,17 @@ CURRENCY = 'currency: str = "EUR"'
 JPY = 'Order(currency="JPY")'
 
 
-async def route(sender, order, live, *, gone=(), receipt=None):
+async def route(sender, order, live, *, gone=(), receipt=None, is_upgraded=False):
     """Return the instances that may get a call, or why it waits. The coordinator restarts before the call."""
     ledger = MemoryLedger()
     await ledger.open("n", plans=Catalog().plan)
     first, registry = (Registry(ledger=ledger, clock=ManualClock(), telemetry=Telemetry(), lease_us=9**9) for _ in "12")
-    for each in (*gone, *live):
+    for each in gone:
+        await first.announce(each)
+    if is_upgraded:
+        ledger.store.deployments.clear()
+        await first.history.load()
+    for each in live:
         await first.announce(each)
     for each in gone:
         await first.withdraw("till", each.instance_id)
@@ -46,7 +51,7 @@ async def route(sender, order, live, *, gone=(), receipt=None):
     definition = CompiledDefinition(resolved, Schema(resolved.descriptors), ledger_name="")
     given = {"step": "charge", "direction": direction, "method": f"{SERVICE}/{name}", "participant": "till"}
     request = CallRequest(**dict.fromkeys(CallRequest._fields, ()) | given)
-    router = VersionRouter(registry, registry.history, has_embedded_peers=False)
+    router = VersionRouter(registry, has_embedded_peers=False)
     request, answer = router.route(request, message.SerializeToString(), definition)
     instances = capable_instances(registry.instances(service=SERVICE, participant="till"), request.code_versions)
     return answer.message if answer else [each.instance_id for each in instances]
@@ -103,6 +108,13 @@ async def test_field_is_dropped_if_declared_removed_never_registered_or_sent_to_
     ]
     assert await route(sender, JPY, [version().announcement("a")]) == ["a"]
     assert await route(sender, JPY, [version().announcement("a", is_released=True)], gone=gone) == ["a"]
+
+
+async def test_field_that_was_registered_with_an_older_coordinator_counts():
+    sender = version(CURRENCY)
+    gone = [sender.announcement("own", is_released=True)]
+    assert "Order.currency" in await route(sender, JPY, [version().announcement("a")], gone=gone, is_upgraded=True)
+    assert await route(sender, JPY, [sender.announcement("a")], gone=gone, is_upgraded=True) == ["a"]
 
 
 async def test_call_waits_while_a_load_balancer_may_pick_other_code():

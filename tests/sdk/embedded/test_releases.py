@@ -1,5 +1,6 @@
 """Workers of different releases on one ledger."""
 
+import asyncio
 import json
 import os
 import subprocess
@@ -12,16 +13,18 @@ from typer.testing import CliRunner
 
 import amends
 from amends.cli.app import app
+from amends_coordinator.engine.registry.code_check import CodeCheck
 from tests.sdk.embedded import till
 from tests.sdk.embedded.shop import BOUND, QUICK
+from tests.support.release import THIRD_RELEASE, extract_release, python_path
 from tests.support.waiting import eventually_blocking
 
 pytestmark = pytest.mark.slow
 
 
 @contextmanager
-def worker(url, release):
-    command, env = [sys.executable, "-m", till.__name__, url], os.environ | {"RELEASE": release}
+def worker(url, release, **variables):
+    command, env = [sys.executable, "-m", till.__name__, url], os.environ | {"RELEASE": release} | variables
     with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True) as process:
         yield process.stdin
     assert process.returncode == 0
@@ -57,3 +60,29 @@ def test_check_and_start_up_report_the_same_findings(url, caplog):
             client.handle(till.pay, saga_id).wait(BOUND)
         result = CliRunner().invoke(app, ["check", till.__name__, "--against", url, "--json"])
     assert (result.exit_code, json.loads(result.stdout)["findings"]) == (0, [])
+
+
+def test_field_that_is_removed_with_the_upgrade_of_amends_is_not_lost(url, tmp_path, caplog):
+    with worker(url, "currency", PYTHONPATH=python_path(extract_release(tmp_path, THIRD_RELEASE))) as starts:
+        starts.write("JPY\nEUR\n")
+    with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
+        for saga_id in ("JPY", "EUR"):
+            client.signal(saga_id, "approval", till.Answer())
+        assert client.handle(till.pay, "EUR").wait(BOUND).output.text == "500 EUR"
+        eventually_blocking(lambda: client.get("JPY").intents[-1].last_error, what="the call waits")
+        eventually_blocking(lambda: "this code lacks the field Payment.currency" in caplog.text, what="the warning")
+        shown = CliRunner().invoke(app, ["saga", "get", "JPY"], env={"AMENDS_COORDINATOR": url}).stdout
+    assert '("currency",)' in shown
+
+
+@pytest.mark.parametrize("delay_s", [0, 3_600])
+def test_application_starts_and_stops_although_its_check_fails_or_hangs(url, monkeypatch, delay_s):
+    async def run(*_):
+        await asyncio.sleep(delay_s)
+        raise RuntimeError
+
+    monkeypatch.setattr(CodeCheck, "run", run)
+    with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
+        handle = client.start(till.pay, till.Payment())
+        handle.signal("approval", till.Answer())
+        assert handle.wait(BOUND).output.text == "500 EUR"

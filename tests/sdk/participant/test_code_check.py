@@ -10,7 +10,11 @@ import pytest
 from amends import ParticipantServer, SagaClient
 from amends._definition.payloads.declarations import payload_classes
 from amends.participant._dispatch.services import files_of
-from amends.v1.registry_service_pb2 import ListIncompatibilitiesRequest
+from amends.v1.registry_service_pb2 import (
+    DeregisterParticipantRequest,
+    ListIncompatibilitiesRequest,
+    RegisterParticipantRequest,
+)
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator import bootstrap
 from amends_coordinator.ledger.factory import dialect_of
@@ -126,3 +130,32 @@ async def test_findings_count_the_sagas_that_may_still_make_a_call(url, caplog):
         async with serving(address, version().module):  # its service has another name
             line = f"definition order, step ship, 3 unfinished sagas: this code lacks the method {old.till.name}/Ship"
             await eventually(lambda: line in caplog.text, what="the start is warned")
+
+
+async def test_validators_are_compared_with_the_code_that_ran():
+    """One repository holds two participants. The first edits a validator, the second deploys, and a saga starts."""
+    first, edited, other = (version(line=VALIDATOR.format(each)) for each in "xyz")
+    code = edited.module
+
+    def described(*versions):
+        services = [each.module.till for each in versions]
+        files = files_of([each.descriptor for each in services])
+        names = [each.name for each in services]
+        return {"services": names, "descriptors": files, "payload_classes": payload_classes(files)}
+
+    async with (
+        coordinator("memory:") as address,
+        SagaClient(address) as client,
+        grpc.aio.insecure_channel(address) as channel,
+    ):
+        registry, instance = RegistryServiceStub(channel), {"instance_id": "first", "address": address}
+        request = RegisterParticipantRequest(name="till", instance=instance, **described(first))
+        await registry.RegisterParticipant(first.renamed(request, code.__name__))
+        await registry.DeregisterParticipant(DeregisterParticipantRequest(name="till", instance_id="first"))
+        async with serving(address, code), serving(address, other.module, "other"):
+            await start_and_charge(client, code.saga, code.Order())
+        for checked, expected in ((edited, []), (first, ["Line"])):
+            request = checked.renamed(ListIncompatibilitiesRequest(**described(checked, other)), code.__name__)
+            assert [
+                each.field for each in (await registry.ListIncompatibilities(request)).incompatibilities
+            ] == expected

@@ -7,11 +7,11 @@ matched by number, which is a hash of the name and the type. A protobuf message 
 from __future__ import annotations
 
 from enum import Enum
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from amends._shared.payloads.marks import marks_of, values_of
+from amends._shared.payloads.edits import has_default
+from amends._shared.payloads.marks import marks_of, sent_fields, values_of
 from amends._shared.payloads.reading import has_value
 from amends._shared.payloads.rules import (
     DATACLASS,
@@ -27,7 +27,6 @@ from amends._shared.payloads.rules import (
 )
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.errors import listing
-from amends_coordinator.definitions.payloads.wire import comparable
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
 if TYPE_CHECKING:
@@ -94,16 +93,14 @@ class Difference(NamedTuple):
 
     def is_sent(self, holder: Any) -> bool:
         """Return whether the class that wrote a message has the field."""
-        field, marks = self.path[-1], marks_of(holder)
-        is_listed = marks is not None and field.number in (*marks.null_fields, *marks.empty_fields)
-        return is_listed or has_value(holder, field)
+        return self.path[-1].number in sent_fields(holder)
 
     def affects(self, holder: Any) -> bool:
         """Return whether the reader would refuse a message, or lose a value of it."""
         field = self.path[-1]
         match self.kind:
             case Kind.UNKNOWN | Kind.RETYPED | Kind.MEMBER:
-                return self.is_sent(holder) and not _has_default(holder, field)
+                return self.is_sent(holder) and not has_default(holder, field, marks_of(holder))
             case Kind.REQUIRED:
                 return _absence(holder, field) is Absence.OMITTED
             case Kind.NOT_NULLABLE:
@@ -195,16 +192,3 @@ def _rule(field: FieldDescriptor) -> PayloadField:
 
 def _absence(holder: Any, field: FieldDescriptor) -> Absence | None:
     return None if has_value(holder, field) else absence(field, _rule(field), marks_of(holder))
-
-
-def _has_default(holder: Any, field: FieldDescriptor) -> bool:
-    rule, marks = _rule(field), marks_of(holder)
-    if rule.default_kind not in _CONSTANT_DEFAULTS:
-        if marks is not None and marks.HasField("non_default"):
-            return field.number not in marks.non_default.numbers
-        return marks is not None and field.number in marks.default_fields
-    if (why := _absence(holder, field)) is not None:
-        return rule.default_kind == (PayloadField.DEFAULT_NULL if why is Absence.NULL else PayloadField.DEFAULT_EMPTY)
-    alone = type(holder)(**{field.name: getattr(holder, field.name)}).SerializePartialToString(deterministic=True)
-    plain = partial(comparable, holder.DESCRIPTOR)
-    return bool(holder.FromString(plain(alone)) == holder.FromString(plain(rule.default_value)))

@@ -92,8 +92,9 @@ class CodeCheck:
                 continue
             place = key, each.step.name, each.direction, sagas.period
             if place not in self._problems:
-                # The code that ran when the sagas started comes first.
-                earlier = [self._earlier[sagas.period - 1], *self._earlier] if sagas.period else []
+                # The code that served the method when the sagas started comes first.
+                ran = [code for code in self._earlier[: sagas.period] if each.call.method in code.signatures]
+                earlier = [ran[-1], *self._earlier] if ran else []
                 self._problems[place] = list(call_problems(compiled, each, self._code, earlier))
             for problem in self._problems[place]:
                 # This code can read a response that it has yet to return.

@@ -50,11 +50,14 @@ class CodeHistory:
                 self.codes, self._rows = await self._parsed(rows), rows
             self.read_s = began_s
 
-    async def record(self, participant: str, content: bytes, *, is_start: bool) -> None:
-        """Store a deployment if an instance starts with other code than the last one, or its code is not stored."""
+    async def record(self, participant: str, content: bytes, *, is_start: bool, since: Instant | None = None) -> None:
+        """Store a deployment if an instance starts with other code than the last one, or its code is not stored.
+
+        `since` dates code that ran under an older release, which kept no history.
+        """
         version, earlier = code_digest(content), self.deployments(participant)
         if all(each.code_version != version for each in (earlier[-1:] if is_start else earlier)):
-            time = max([self._clock.now(), *(Instant(each.created_time + 1) for each in earlier)])
+            time = max([since or self._clock.now(), *(Instant(each.created_time + 1) for each in earlier)])
             await self._store.put_deployment(Deployment(participant, time, version, content))
             await self.load()
 

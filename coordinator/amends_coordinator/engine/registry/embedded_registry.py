@@ -5,24 +5,29 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.definitions.client_driven import EFFECT_METHOD
+from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
-from amends_coordinator.definitions.versions.code import code_digest
+from amends_coordinator.definitions.protobuf.descriptors import services_of
+from amends_coordinator.definitions.versions.code import code_digest, describe_code
 from amends_coordinator.engine.registry.announcements import Announced, barrier_methods
 from amends_coordinator.engine.registry.known_participants import FOREVER
 from amends_coordinator.engine.registry.registry import Registry
-from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
+from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.engine.registry.announcements import Announcement
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.grants import ParticipantGrants
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
+
+SEARCHED_DEFINITIONS = 100
 
 
 class EmbeddedRegistry(Registry):
@@ -63,7 +68,25 @@ class EmbeddedRegistry(Registry):
     async def open(self) -> None:
         await super().open()
         if self._services:
+            for since, content in () if self.history.deployments() else await self._code_in_definitions():
+                await self.history.record(self._name, content, is_start=False, since=since)
             await self.history.record(self._name, self._code, is_start=True)
+
+    async def _code_in_definitions(self) -> list[tuple[Instant, bytes]]:
+        """Return each service as its newest definition has it. An older release stored it nowhere else."""
+        found: list[tuple[Instant, bytes]] = []
+        wanted = self._services
+        try:
+            for stored in (await self._ledger.list_definitions(limit=SEARCHED_DEFINITIONS, before=None)).definitions:
+                files = parse_definition(stored).descriptors
+                if services := wanted & services_of(files):
+                    found.append((stored.created_time, describe_code(services, files, None)))
+                    wanted -= services
+        except LedgerUnavailableError:
+            raise
+        except Exception as error:  # noqa: BLE001 - a corrupt row must not stop the start
+            self._telemetry.participant_unreadable(self._name, error)
+        return sorted(found)
 
     def participants(self) -> Sequence[Announced]:
         others = (each for each in super().participants() if each.participant.name != self._name)

@@ -23,7 +23,7 @@ from amends._shared.threads import to_thread
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.participant_types import TypeSource
-from amends_coordinator.definitions.versions.code import code_digest
+from amends_coordinator.definitions.versions.code import code_digest, describe_code, has_python_payloads
 from amends_coordinator.engine.registry.announcements import barrier_methods, callable_services, load_services
 from amends_coordinator.engine.registry.code_history import CodeHistory
 from amends_coordinator.engine.registry.connections import connection_to_bytes
@@ -297,8 +297,16 @@ class Registry:
         if announcement.descriptors is None:
             return "" if known is None else known.code_version
         if content := await to_thread(announcement.code):
+            await self._record_older_release(announcement.participant)
             await self.history.record(announcement.participant, content, is_start=known is None)
         return "" if announcement.payload_classes is None else code_digest(content)
+
+    async def _record_older_release(self, name: str) -> None:
+        """Begin a participant's history with the registration that an older release stored."""
+        row = self._known.get(name)
+        if row and not self.history.deployments(name) and has_python_payloads(files := self._known.schema(name)):
+            content = await to_thread(describe_code, row.services, files, None)
+            await self.history.record(name, content, is_start=False, since=row.created_time)
 
     def _own_barrier_methods(self, announcement: Announcement) -> frozenset[str] | None:
         """During a rolling deployment the participant's latest descriptors may be another instance's."""

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.definitions.versions.code import Code
     from amends_coordinator.definitions.versions.differences import Path
-    from amends_coordinator.engine.registry.code_history import CodeHistory
-    from amends_coordinator.ports.participants import CallRequest, Directory
+    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.ports.participants import CallRequest
 
 CACHED_COMPARISONS = 10_000
 LEDGER_RETRY_DELAY_S = 0.5
@@ -53,14 +53,13 @@ class VersionRouter:
     """Chooses the code versions that may receive each attempt.
 
     Args:
-        directory: Finds the live instances.
-        history: Has their code.
+        registry: Has the live instances and their code.
         has_embedded_peers: Other nodes record code versions without a change to the registry.
     """
 
-    def __init__(self, directory: Directory, history: CodeHistory, *, has_embedded_peers: bool) -> None:
-        self._directory, self._history, self._has_embedded_peers = directory, history, has_embedded_peers
-        self._codes = history.codes
+    def __init__(self, registry: Registry, *, has_embedded_peers: bool) -> None:
+        self._registry, self._history, self._has_embedded_peers = registry, registry.history, has_embedded_peers
+        self._codes = registry.history.codes
         self._comparisons: LRUCache[tuple[object, ...], _Comparison] = LRUCache(CACHED_COMPARISONS)
 
     def is_behind(self, loaded_s: float) -> bool:
@@ -79,7 +78,7 @@ class VersionRouter:
         self, request: CallRequest, stored: bytes, definition: CompiledDefinition
     ) -> tuple[CallRequest, AttemptResult | None]:
         """Return the request with its `code_versions`, and its result if it must wait. `stored` has its marks."""
-        instances = self._directory.instances(service=request.method.partition("/")[0], participant=request.participant)
+        instances = self._registry.instances(service=request.method.partition("/")[0], participant=request.participant)
         if not (request.participant and instances):
             return request, None
         mismatches: dict[str, str] = {}
@@ -109,14 +108,10 @@ class VersionRouter:
         reads = () if request.direction is Direction.COMPENSATION else definition.response_reads(request.step)
         key = participant, version, request.method, request.direction, reads
         if (found := self._comparisons.get(key)) is None:
-            # Only an unknown participant may serve "". It is an embedded application that was renamed or moved out.
-            rows = self._history.deployments()
-            own = (
-                each
-                for each in rows
-                if each.participant == participant or self._directory.may_serve(each.participant, "")
-            )
-            others = {each.code_version for each in own} - {version}
+            # A name that is not stored belongs to an embedded application, which may have been renamed or moved out.
+            foreign = self._registry.stored_services().keys() - {participant}
+            others = {each.code_version for each in self._history.deployments() if each.participant not in foreign}
+            others.discard(version)
             found = _compare(self._codes.get(version), [self._codes[each] for each in sorted(others)], request, reads)
             self._comparisons[key] = found
         return found

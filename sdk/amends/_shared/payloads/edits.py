@@ -39,17 +39,21 @@ def mark_non_default(message: Message, has_private_default: Callable[[Message, s
     """Record which fields differ from their defaults, for a reader whose class lacks some. Earlier records stay."""
     for _, inner in python_messages(message):
         if (marks := marks_of(inner)) is not None and not marks.HasField("non_default"):
-            fields = (each for each in inner.DESCRIPTOR.fields if not _has_default(inner, each, marks))
+            fields = (each for each in inner.DESCRIPTOR.fields if not has_default(inner, each, marks))
             numbers = [
                 each.number for each in fields if not (has_private_default and has_private_default(inner, each.name))
             ]
             add_marks(inner, PayloadMarks(non_default=FieldNumbers(numbers=numbers)))
 
 
-def _has_default(message: Message, field: FieldDescriptor, marks: PayloadMarks) -> bool:
+def has_default(message: Message, field: FieldDescriptor, marks: PayloadMarks | None) -> bool:
+    """Return whether a field has its default. For a default that the descriptor lacks, only the marks can tell."""
     rule = field_rule(field) or PayloadField()
-    if rule.default_kind in (rule.DEFAULT_PRIVATE, rule.DEFAULT_COMPUTED) and field.number in marks.default_fields:
-        return True
+    if marks is not None and rule.default_kind in (rule.DEFAULT_PRIVATE, rule.DEFAULT_COMPUTED):
+        if marks.HasField("non_default"):
+            return field.number not in marks.non_default.numbers
+        if field.number in marks.default_fields:
+            return True
     if not values_of(message, field):
         kinds = {Absence.NULL: rule.DEFAULT_NULL, Absence.EMPTY: rule.DEFAULT_EMPTY, Absence.OMITTED: rule.default_kind}
         return rule.default_kind == kinds[absence(field, rule, marks)]

@@ -242,7 +242,8 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
         found = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
         yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {found}", GOOD)
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
-        yield Text(f"error: {cut(intent.last_error)}")
+        is_pending = intent.state == Intent.STATE_PENDING  # the reason for a wait ends with its remedy
+        yield Text(f"error: {cut(intent.last_error, 500) if is_pending else cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
         yield Text(due_text(intent), BUSY)
 
