@@ -188,6 +188,10 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example 
 planted: $(VENV)/.ready ## Count the planted bugs that the fault matrix finds, and its false alarms
 	@$(RUN)/python -m tests.verification.planted --workers $(WORKERS) $(ARGS)
 
+.PHONY: redeploy
+redeploy: $(VENV)/.ready ## Deploy everyday edits while sagas run, and check their values and the warnings
+	@$(RUN)/python -m tests.verification.redeploy $(ARGS)
+
 ##@ Benchmarks
 
 .PHONY: bench

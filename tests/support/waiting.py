@@ -30,6 +30,6 @@ def eventually_blocking(condition: Callable[[], bool], *, what: str, bound_s: fl
         time.sleep(PAUSE_S)
 
 
-async def pause() -> None:
+async def pause(interval_s: float = PAUSE_S) -> None:
     """Sleep for one polling interval. The caller enforces the timeout."""
-    await asyncio.sleep(PAUSE_S)
+    await asyncio.sleep(interval_s)

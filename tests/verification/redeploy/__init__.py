@@ -1,0 +1,1 @@
+"""Deploys everyday edits while sagas run. See docs/internals/fault-testing.md."""

@@ -1,0 +1,146 @@
+"""The edits, as replacements in the source of `application`."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+SOURCE = Path(__file__).with_name("application")
+
+
+@dataclass(frozen=True)
+class Edit:
+    """One release.
+
+    Attributes:
+        replacements: Each key is replaced in every file, in order.
+        subject: The field, class or method that a warning must name, in lower case.
+        breaks: Deploying it may harm sagas. Otherwise only reverting it may.
+        is_optional: It adds or removes something that an order with default values does not use.
+        dropped: The fields whose values the release declares that it ignores.
+        files: The new path of each moved file.
+    """
+
+    replacements: dict[str, str]
+    subject: str = ""
+    breaks: bool = False
+    is_optional: bool = False
+    dropped: tuple[str, ...] = ()
+    files: dict[str, str] = field(default_factory=dict)
+
+    def write(self, folder: Path) -> None:
+        """Write the edited application."""
+        sources = {path.name: path.read_text() for path in SOURCE.glob("[a-z]*.py")}
+        for old, new in self.replacements.items():
+            assert any(old in source for source in sources.values()), f"the application has no {old!r}"
+            sources = {name: source.replace(old, new) for name, source in sources.items()}
+        for name, source in sources.items():
+            path = folder / self.files.get(name, name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(source)
+            if path.parent != folder:
+                path.with_name("__init__.py").touch()
+
+
+def member(after, line):
+    """Add a line to a class."""
+    return {after: f"{after}\n    {line}"}
+
+
+def argument(after, text):
+    return {after: f"{after}, {text}"}
+
+
+NOTE = 'note: str = "none"'
+CURRENCY = member(NOTE, 'currency: str = "EUR"') | argument('note="gift"', 'currency="JPY"')
+NO_NOTE = {NOTE: "", ', note="gift"': ""}
+NO_SHELF = {"shelf: int = 0": "", ", shelf=4": ""}
+BILL = 'sale.step("bill", handlers.write_invoice(sale.input), **RETRIES)\n'
+NO_MAIL = {"sale.retriable(": "# sale.retriable(", ', "notify": models.Approval': ""}
+LOG_LINE = {"import dataclass": "import dataclass\nimport logging"} | member(
+    "def __post_init__(self) -> None:", '    logging.debug("checking %s", self.number)'
+)
+SHIP = {
+    'received("notify", approval)': 'received("notify", approval)\n@stock.step\n'
+    'async def ship_item(item: models.Item) -> None:\n    await received("ship", item)',
+    "sale.output(": 'sale.retriable("ship", handlers.ship_item(held.request), retry=SOON)\nsale.output(',
+} | argument('"notify": models.Approval', '"ship": models.Item')
+
+FIELDS = {
+    "add_input_field": Edit(CURRENCY, "currency", is_optional=True),
+    "add_bound_field": Edit(
+        CURRENCY
+        | member("# from a response", 'currency: str = "EUR"')
+        | argument("cents=sale.input.cents", "currency=sale.input.currency"),
+        "currency",
+        is_optional=True,
+    ),
+    "add_nested_field": Edit(
+        member("floor: int = 0", "door: str | None = None") | argument("floor=3", 'door="B"'), "door", is_optional=True
+    ),
+    "add_response_field": Edit(member("shelf: int = 0", "aisle: int = 0") | argument("shelf=4", "aisle=2"), "aisle"),
+    "add_signal_field": Edit(
+        member("approver: str\n    granted: bool", 'remark: str = ""') | argument('approver="desk"', 'remark="ok"'),
+        "remark",
+    ),
+    "add_required_field": Edit(
+        member("address: Address", "buyer: str") | argument('"cents": 500', '"buyer": "b-1"'), "buyer", breaks=True
+    ),
+    "remove_field": Edit(NO_NOTE, "note", breaks=True, is_optional=True),
+    "remove_field_declared": Edit(NO_NOTE | {NOTE: '__amends_removed__ = ("note",)'}, dropped=("note",)),
+    "remove_response_field": Edit(NO_SHELF, "shelf", breaks=True),
+    "remove_response_field_declared": Edit(
+        NO_SHELF | {"shelf: int = 0": '__amends_removed__ = ("shelf",)'}, dropped=("shelf",)
+    ),
+    "rename_field": Edit({"cents": "euro_cents"}, "cents", breaks=True),
+    "rename_response_field": Edit({"hold_id": "stock_hold_id"}, "hold_id", breaks=True),
+    "retype_field": Edit({"cents: int": "cents: float", "500": "500.5"}, "cents", breaks=True),
+    "allow_none": Edit({"note: str": "note: str | None", 'note="gift"': "note=None"}, "note", is_optional=True),
+    "change_default": Edit({"floor: int = 0": "floor: int = 1"}),
+    "reorder_fields": Edit({"sku: str\n    cents: int": "cents: int\n    sku: str"}),
+}
+
+CLASSES = {
+    "add_enum_member": Edit(
+        member('"express"', 'DRONE = "drone"') | {"Speed.EXPRESS": "Speed.DRONE"}, "speed", is_optional=True
+    ),
+    "rename_union_member": Edit({"Voucher": "Coupon"}, "payment", breaks=True, is_optional=True),
+    "rename_classes": Edit({name: f"Shop{name}" for name in ("Order", "Address", "Hold", "Approval", "Receipt")}),
+    "dataclass_to_model": Edit(
+        {f"@dataclass\nclass {name}:": f"class {name}(BaseModel):" for name in ("Hold", "Approval")}
+    ),
+    "edit_validator": Edit(LOG_LINE, "reference", breaks=True),
+    "edit_validator_declared": Edit(LOG_LINE | member("class Reference:", "__amends_version__ = 1"), "reference"),
+    "tighten_validator": Edit(
+        {"ORD-": "ORDER-"} | member("class Reference:", "__amends_version__ = 2"), "reference", breaks=True
+    ),
+}
+
+MODULES = {
+    "rename_module": Edit({"models": "payloads"}, files={"models.py": "payloads.py"}),
+    "move_into_package": Edit(
+        {f"import {name}": f"from store import {name}" for name in ("models", "handlers")},
+        files={name: f"store/{name}" for name in ("models.py", "handlers.py")},
+    ),
+}
+
+STEPS = {
+    "add_step": Edit(SHIP, "shipitem"),
+    "remove_step": Edit(NO_MAIL),
+    "remove_function": Edit(NO_MAIL | {"@billing.step\nasync def send": "async def send"}, "sendmail", breaks=True),
+    "reorder_steps": Edit(
+        {
+            BILL: "",
+            "held = ": f"{BILL}held = ",
+            '"reserve": models.Item, "invoice": models.Order': '"invoice": models.Order, "reserve": models.Item',
+        }
+    ),
+    "rename_step_and_compensation": Edit({'"pay"': '"collect"', "release_item": "put_back"}),
+    "rename_function": Edit({"charge_card": "charge_card_now"}, "chargecard", breaks=True),
+    "rename_function_declared": Edit(
+        {"reserve_item": "hold_item", "@stock.step": '@stock.step(aliases=["reserve_item"])'}, "holditem"
+    ),
+    "move_function": Edit({"@billing.step\nasync def send": "@stock.step\nasync def send"}, "sendmail", breaks=True),
+    "rename_service": Edit({"shop.Stock": "shop.Stockroom"}, "shop.stock", breaks=True),
+    "rename_service_declared": Edit({'"shop.Stock"': '"shop.Depot", aliases=["shop.Stock"]'}, "shop.depot"),
+}
+
+EDITS = FIELDS | CLASSES | MODULES | STEPS

@@ -1,0 +1,82 @@
+"""Judges a deployment from the journal and the output of `amends check`. It imports nothing from amends."""
+
+from collections import defaultdict
+from typing import NamedTuple
+
+
+class Report(NamedTuple):
+    """The findings of `amends check --against --json`, and the ids of the sagas that existed then."""
+
+    findings: list[dict]
+    saga_ids: set[str]
+
+
+def judge(sagas, edit, *, is_revert, report):
+    """Return the failures under the name of their count."""
+    found = defaultdict(list)
+    announced = sum(each["saga_count"] for each in report.findings if edit.subject in each["description"].lower())
+    harms = {saga_id: text for saga_id, entries in sagas.items() if (text := harm(entries))}
+    for saga_id, entries in sagas.items():
+        found["wrong"] += [f"{saga_id}: {text}" for text in wrong_values(entries, edit.dropped)]
+    for saga_id, text in harms.items():
+        may_suffer = saga_id.startswith("new.") and bool(edit.subject) if is_revert else edit.breaks
+        if not announced or announced < len(harms.keys() & report.saga_ids):
+            found["unannounced"].append(f"{saga_id}: {text}")
+        elif not may_suffer or (edit.is_optional and ".defaults" in saga_id):
+            found["wrong"].append(f"{saga_id}: must survive this edit, but {text}")
+    if not harms:
+        found["false_alarms"] = [each["description"] for each in report.findings]
+    return {count: texts for count, texts in found.items() if texts}
+
+
+def harm(entries):
+    """Return why a saga did not end as it would have without the deployment, or empty text."""
+    last = {entry["event"]: entry for entry in entries}
+    if "error" in last:
+        return last["error"]["text"]
+    order, repeat = last["order"], last.get("refused_repeat")
+    if repeat and not any(differences(order["values"], repeat["values"])):
+        return f"a repeated start was refused: {repeat['text']}"
+    calls, state = list(order["calls"]), "COMMITTED"
+    if not order["granted"]:
+        done = calls[: calls.index("charge")]
+        calls, state = [*done, "charge", *(f"undo_{name}" for name in reversed(done))], "COMPENSATED"
+    called = list(dict.fromkeys(entry["event"] for entry in entries if "key" in entry))
+    end = last["end"]
+    return "" if (called, end["state"]) == (calls, state) else f"is {end['state']} after {called}: {end['text']}"
+
+
+def wrong_values(entries, dropped):
+    """Yield each value that differs from the one that was written, and each call under a second key."""
+    written, keys = defaultdict(dict), {}
+    calls = entries[0]["calls"]
+    for entry in entries:
+        event = entry["event"]
+        if "key" in entry and keys.setdefault(event, entry["key"]) != entry["key"]:
+            yield f"{event} ran under two idempotency keys"
+        if "key" in entry or event == "output":
+            for text in differences(_expected(event, written, calls), entry["values"], dropped):
+                yield f"{event} {text}"
+        else:
+            written[event] = entry["values"]
+
+
+def _expected(event, written, calls):
+    if event in {"output", "notify"}:
+        return written["receipt" if event == "output" else "approval"]
+    fields = calls.get(event.removeprefix("undo_"), ())
+    sources = written["order"] | written["hold"] | written["approval"]
+    request = {path: value for path, value in sources.items() if path.partition(".")[0] in fields}
+    return request | (written["hold"] if event == "undo_reserve" else {})
+
+
+def differences(written, seen, dropped=()):
+    """A field that only one side has must have its default, unless the release declares that it drops it."""
+    for path, (value, is_default) in written.items():
+        if path in seen and seen[path][0] != value:
+            yield f"saw {path}={seen[path][0]} instead of {value}"
+        elif path not in seen and not is_default and path not in dropped:
+            yield f"lost {path}={value}"
+    for path, (value, is_default) in seen.items():
+        if path not in written and not is_default:
+            yield f"saw {path}={value}, which nobody sent"
