@@ -23,7 +23,13 @@ from tests.support.fork_server import PRELOADED
 from tests.support.waiting import pause
 from tests.verification.redeploy import journal
 
-for _module in (*PRELOADED["amends_coordinator"], "amends._embedded.api", "amends._embedded.ledger_reader", "amends._definition.payloads.pydantic_classes", "amends_coordinator.definitions.explain"):
+for _module in (
+    *PRELOADED["amends_coordinator"],
+    "amends._embedded.api",
+    "amends._embedded.ledger_reader",
+    "amends._definition.payloads.pydantic_classes",
+    "amends_coordinator.definitions.explain",
+):
     import_module(_module)  # once, in the fork server
 
 SETTLE_BOUND_S = 60

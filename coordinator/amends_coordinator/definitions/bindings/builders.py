@@ -23,7 +23,8 @@ from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.bindings.moves import Move, Write, clearer
 from amends_coordinator.definitions.bindings.parse_cache import with_cache
 from amends_coordinator.definitions.bindings.python_targets import (
-    forwarded_binding,
+    added_fields_move,
+    common_source,
     is_python_target,
     mark_default,
     mark_literals,
@@ -109,7 +110,7 @@ class Builder:
             _put(binding, place, scope.ledger_name)
             for binding in template.bindings
             if binding.WhichOneof("source") in ("saga", "failure")
-        ) + tuple(_fan_out_puts(template, place, scope.flow))
+        ) + tuple(_fan_out_puts(template, place, scope))
 
     def build(self, saga: Saga, item: StepName | None = None, *, is_large: bool = False) -> bytes:
         """Return the serialized message. The builder of a fan-out needs the step name of an `item`.
@@ -204,7 +205,10 @@ def _describe(error: Exception) -> str:
     return f"a value is not valid for its field, such as a string that is not UTF-8 ({type(error).__name__})"
 
 
-def _forward(source: Sequence[FieldDescriptor], *, of_request: bool = False) -> Move:
+def _forward(template: pb.MessageTemplate, source: Sequence[FieldDescriptor], *, of_request: bool = False) -> Move:
+    if not template.forwards_message:
+        return added_fields_move(source)
+
     def copy(origin: Message, built: Message) -> None:
         if (value := read_path(origin, source, needs_validation=of_request)) is None:
             raise UnreadableFieldError(f"{field_name(source[-1])} has no value, but it is the whole message")
@@ -217,17 +221,30 @@ def _writer(target: Target) -> Write:
     return python_writer(target) if is_python_target(target) else target.writer()
 
 
-def _bindings(template: pb.MessageTemplate) -> Sequence[pb.Binding]:
-    """A binding without a target fills the whole message."""
-    whole = forwarded_binding(template)
-    return template.bindings if whole is None else [whole]
+def _bindings(template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> Sequence[pb.Binding]:
+    """A binding without a target fills the whole message, or the rest of it.
+
+    The SDK passes a class without validators field by field. A newer version of that class may have more fields.
+    """
+    if (whole := common_source(template)) is None:
+        return template.bindings
+    if template.forwards_message:
+        return [whole]
+    if place.step is None or not payload_form(place.target) or len(template.bindings) != len(place.target.fields):
+        return template.bindings
+    kind, step, path = source_of(whole) or ("item", "", whole.item)
+    copied = scope.flow.item_type(place.step) if kind == "item" else _source_type(kind, StepName(step), scope)
+    if copied is not None and path:
+        copied = find_path(copied, path)[-1].message_type
+    is_whole = copied is place.target and not _reads_all_items(step, place, scope.flow)
+    return [*template.bindings, whole] if is_whole else template.bindings
 
 
 def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> _Copies:
     """Group the copies by source message, so that each message is parsed once."""
     moves: dict[tuple[str, str], list[Move]] = {}
     targets: dict[tuple[str, str], list[Target]] = {}
-    for binding in _bindings(template):
+    for binding in _bindings(template, place, scope):
         found = source_of(binding)
         if found is not None and not _reads_all_items(found[1], place, scope.flow):
             kind, step, path = found
@@ -236,7 +253,7 @@ def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingSc
                 targets.setdefault((kind, step), []).append(target := Target(place.target, binding.target))
                 copy = _move(source, target, of_request=kind == "step_request")
             else:
-                copy = _forward(source, of_request=kind == "step_request")
+                copy = _forward(template, source, of_request=kind == "step_request")
             moves.setdefault((kind, step), []).append(copy if place.step is not None else _best_effort(copy))
     return tuple(
         (_root(kind, StepName(step), place, scope), copies, targets.get((kind, step), ()))
@@ -294,24 +311,24 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
     return read
 
 
-def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, flow: FlowReaders) -> Iterator[Put]:
+def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> Iterator[Put]:
     """Compile the bindings that read the current item, or all items of another step as a list."""
-    for binding in _bindings(template):
+    for binding in _bindings(template, place, scope):
         found = source_of(binding)
         if binding.HasField("item"):
-            yield _item_put(binding, place, flow)
-        elif found is not None and _reads_all_items(found[1], place, flow):
-            yield _list_put(binding, found, place, flow)
+            yield _item_put(template, binding, place, scope.flow)
+        elif found is not None and _reads_all_items(found[1], place, scope.flow):
+            yield _list_put(binding, found, place, scope.flow)
 
 
-def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
+def _item_put(template: pb.MessageTemplate, binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
     step = str(place.step)
     item_at, item_type = flow.item(step), flow.item_type(step)
     if item_type is None:
         write = _writer(Target(place.target, binding.target))
         return lambda saga, own, built: write(built, item_at(saga, int(own.partition(".")[2])))
     source = find_path(item_type, binding.item)
-    copy = _move(source, Target(place.target, binding.target)) if binding.target else _forward(source)
+    copy = _move(source, Target(place.target, binding.target)) if binding.target else _forward(template, source)
     listed = flow.fan_outs[step].step_response.path or flow.fan_outs[step].input
 
     def put(saga: Saga, own: StepName, built: Message) -> None:

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import Message
 
 from amends._shared.payloads.json import write_json
-from amends._shared.payloads.marks import add_marks, attach, implied_marks, marks_of, python_messages
+from amends._shared.payloads.marks import (
+    add_marks,
+    attach,
+    has_undeclared_field,
+    implied_marks,
+    marks_of,
+    python_messages,
+    set_marks,
+)
 from amends._shared.payloads.reading import UnreadableFieldError, has_value, read_path
 from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, is_repeated, payload_form, value_field
 from amends.v1 import saga_definition_pb2 as pb
@@ -52,8 +60,13 @@ def may_be_none(source: Sequence[FieldDescriptor], target: Target) -> bool:
 
 def forwarded_binding(template: pb.MessageTemplate) -> pb.Binding | None:
     """Return the binding of the whole message that a template forwards, if its bindings all copy from that message."""
+    return common_source(template) if template.forwards_message else None
+
+
+def common_source(template: pb.MessageTemplate) -> pb.Binding | None:
+    """Return the binding of the one message from which every binding copies the field of its own name."""
     wholes: set[bytes] = set()
-    for binding in template.bindings if template.forwards_message else ():
+    for binding in template.bindings:
         whole = pb.Binding()
         whole.CopyFrom(binding)
         whole.ClearField("target")
@@ -65,6 +78,26 @@ def forwarded_binding(template: pb.MessageTemplate) -> pb.Binding | None:
         setattr(holder, name, parent)
         wholes.add(whole.SerializeToString(deterministic=True) if last == binding.target else b"")
     return pb.Binding.FromString(wholes.pop()) if len(wholes) == 1 and b"" not in wholes else None
+
+
+def added_fields_move(source: Sequence[FieldDescriptor]) -> Move:
+    """Return a function that copies the fields which the class of `source` has gained since the definition."""
+
+    def copy(origin: Message, built: Message) -> None:
+        value = read_path(origin, source)
+        if value is None or (marks := marks_of(value)) is None or not has_undeclared_field(value, marks):
+            return
+        added, declared = type(built).FromString(value.SerializePartialToString()), built.DESCRIPTOR.fields_by_number
+        for field in built.DESCRIPTOR.fields:
+            added.ClearField(field.name)
+        null, empty, default = (
+            [each for each in numbers if each not in declared]
+            for numbers in (marks.null_fields, marks.empty_fields, marks.default_fields)
+        )
+        set_marks(added, PayloadMarks(null_fields=null, empty_fields=empty, default_fields=default))
+        built.MergeFrom(added)
+
+    return copy
 
 
 def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable[Target]) -> None:

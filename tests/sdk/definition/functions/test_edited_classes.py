@@ -10,6 +10,7 @@ from pydantic import BaseModel, Field, create_model, field_validator
 from amends import Saga, errors
 from amends._client.start_requests import StoredStart, start_request
 from amends._definition.payloads import Reading, from_message, message_class, to_message
+from amends._shared.payloads.marks import attach, table_in_any
 from amends.testing import Rehearsal, run
 from amends.v1 import code_changes_pb2
 from tests.sdk.definition.functions.stage import Cli, Grpcurl, Stage, numbers
@@ -309,3 +310,26 @@ def test_a_client_repeats_a_step_with_an_edited_class(edit):
     stage.service.aliases = edited.service.aliases = ()
     rehearse(scenario, stage.service, edited.service)
     assert (stage.calls, edited.calls) == ([("pay", first)], [("pay", same)])
+
+
+def test_a_value_that_is_passed_whole_keeps_a_field_that_its_definition_lacks(edit):
+    first, _, (_, value) = edit
+    old, new, stage = type(first), type(value), Stage()
+    old_quote, new_quote = (release("Quote", ("best", each), ("others", list[each])) for each in (old, new))
+    saga, pay = Saga("order", input=old), stage.step("pay", old)
+    quote = saga.wait_for("quote", old_quote, timeout=MINUTE).response
+    saga.pivot("best", pay(quote.best))
+    saga.for_each("other", quote.others, pay, kind="retriable")
+
+    async def scenario(rehearsal):
+        handle = await rehearsal.client.start(saga, first)
+        await handle.signal("quote", new_quote(value, [value]))
+        await handle.result()
+        requests = {each.step: each.request for each in (await handle.get()).intents}
+        for step in ("best", "other.0"):
+            message = message_class(new).FromString(requests[step].value)
+            attach(message, table_in_any(requests[step]))
+            assert from_message(new, message, Reading.ACTION) == value
+
+    rehearse(scenario, stage.service)
+    assert stage.calls == [("pay", first)] * 2

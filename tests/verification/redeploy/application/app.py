@@ -8,7 +8,12 @@ import models
 from amends import Retry, Saga
 
 SERVICES = handlers.SERVICES
-SOON = Retry(initial_delay=timedelta(seconds=0.3), maximum_delay=timedelta(seconds=1), maximum_refusal_count=3)
+SOON = Retry(
+    initial_delay=timedelta(seconds=0.3),
+    maximum_delay=timedelta(seconds=1),
+    maximum_refusal_count=3,
+    total_timeout=timedelta(minutes=30),
+)
 RETRIES = {"retry": SOON, "compensation_retry": SOON}
 
 sale = Saga("sale", input=models.Order, output=models.Receipt)
