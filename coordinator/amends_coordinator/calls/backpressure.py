@@ -12,8 +12,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 
+from amends._shared.tracing import untraced
 from amends_coordinator.core.model.answer import AttemptResult
 
 PAUSE_S = 0.05
@@ -23,7 +25,11 @@ DOUBLING_S = 0.25
 """Longer than the SDK lets a call wait before it turns it away."""
 MAX_DOUBLINGS = 10
 """After these, the limit is forgotten."""
-RAMP_CALLS, RAMP_INTERVAL_S = 128, 0.1
+FREE_CALLS, RAMP_CALLS = 96, 32
+SLOW_PING_S = 0.4
+"""A slower ping halves the calls in flight, because an event loop at either end is losing their time."""
+RAMP_MEMORY_S = 1.0
+"""Room that is unused after this long is given up, so that the next burst is spread too."""
 
 
 def pause_after(reply: AttemptResult) -> float:
@@ -32,17 +38,33 @@ def pause_after(reply: AttemptResult) -> float:
 
 
 class Ramp:
-    """Lets the calls in flight on one connection grow by `RAMP_CALLS` per interval. It limits no steady load."""
+    """Lets the calls in flight on one connection grow by `RAMP_CALLS` per round trip. It limits no steady load.
 
-    def __init__(self) -> None:
+    A gRPC server accepts calls in order, so any reply to `ping` shows that it has accepted the earlier calls.
+    """
+
+    def __init__(self, ping: Callable[[], Coroutine[None, None, object]]) -> None:
+        self._ping = ping
         self._ceiling, self._until_s = 0, -math.inf
+        self.pinging: asyncio.Task[None] | None = None
 
-    def allows_more_than(self, call_count: int) -> bool:
-        if call_count < RAMP_CALLS:
+    def allows_more_than(self, call_count: int, on_growth: Callable[[], None]) -> bool:
+        if call_count < FREE_CALLS:
             return True
-        if (now_s := asyncio.get_running_loop().time()) >= self._until_s:
-            self._ceiling, self._until_s = call_count + RAMP_CALLS, now_s + RAMP_INTERVAL_S
+        if (now_s := asyncio.get_running_loop().time()) > self._until_s:
+            self._ceiling, self._until_s = min(self._ceiling, call_count + RAMP_CALLS), now_s + RAMP_MEMORY_S
+        if call_count >= self._ceiling and self.pinging is None:
+            with untraced():
+                self.pinging = asyncio.create_task(self._grow(call_count, on_growth), name="ping a participant")
         return call_count < self._ceiling
+
+    async def _grow(self, call_count: int, on_growth: Callable[[], None]) -> None:
+        now = asyncio.get_running_loop().time
+        sent_s = now()
+        await self._ping()
+        self._ceiling = call_count + RAMP_CALLS if now() - sent_s < SLOW_PING_S else self._ceiling // 2
+        self.pinging = None
+        on_growth()
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.calls.backpressure import RAMP_INTERVAL_S, Backpressure
+from amends_coordinator.calls.backpressure import Backpressure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 TIMER_SLACK_S = 0.001
 """uvloop rounds a timer to this."""
-POLL_INTERVAL_S = RAMP_INTERVAL_S + TIMER_SLACK_S
+POLL_INTERVAL_S = 0.25
 _RANK = attrgetter("rank")
 
 
@@ -111,17 +111,14 @@ class Capacity:
         else:
             del self._in_flight[key]
         self.backpressure.count(instance.address, method, -1)
-        if instance.participant in self._queues:
-            self._serve(instance.participant)
+        self._serve(instance.participant)
 
     def probe_later(self, participant: str, pause_s: float) -> None:
         """Serve a participant's queue when a pause of `backpressure` ends."""
+        asyncio.get_running_loop().call_later(pause_s + TIMER_SLACK_S, self._serve, participant)
 
-        def probe() -> None:
-            if participant in self._queues:
-                self._serve(participant)
-
-        asyncio.get_running_loop().call_later(pause_s + TIMER_SLACK_S, probe)
+    def ramp_allows(self, instance: InstanceRow, connection: Connection) -> bool:
+        return connection.ramp.allows_more_than(self.in_flight(instance), lambda: self._serve(instance.participant))
 
     def loads(self) -> list[tuple[str, int, int]]:
         """Return (participant, calls in flight, calls queued) for every participant called so far. Thread-safe."""
@@ -186,7 +183,8 @@ class Capacity:
 
     def _serve(self, participant: str) -> None:
         """Assign free slots in queue order, and schedule a poll if calls remain."""
-        queue = self._queues[participant]
+        if (queue := self._queues.get(participant)) is None:
+            return
         full: set[Line] = set()
         while lines := [line for line in queue.lines if line not in full]:
             line = min(lines, key=lambda each: each.is_action)

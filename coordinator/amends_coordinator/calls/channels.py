@@ -12,6 +12,7 @@ import math
 import time
 from collections import OrderedDict
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 MAX_CHANNELS = 1_000
 FRAMING_BYTES = 64 << 10
 DIAGNOSIS_TTL_S = 1.0
+PING_TIMEOUT_S = 2.0
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
 TRAILERS_LIMIT_BYTES = 1 << 20
@@ -46,11 +48,23 @@ class Connection:
     channel: grpc.aio.Channel
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     call_count: int = 0
-    ramp: Ramp = field(default_factory=Ramp)
+    ramp: Ramp = field(init=False)
     reply_count: int = 0
     _streams: CallStreams | None = None
     _connect_error: str = ""
     _diagnosed_s: float = -math.inf
+
+    def __post_init__(self) -> None:
+        self.ramp = Ramp(partial(self._check_health, PING_TIMEOUT_S))
+
+    async def _check_health(self, timeout_s: float) -> str:
+        """Return the text of the check's error, or "" if it has none."""
+        check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(HEALTH_CHECK)
+        try:
+            await check(b"", timeout=timeout_s)
+        except grpc.aio.AioRpcError as error:
+            return error.details() or ""
+        return ""
 
     async def connect_error(self) -> str:
         """Return gRPC's text for the last failed connection attempt, if any.
@@ -60,11 +74,7 @@ class Connection:
         if self.channel.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             return ""
         if time.monotonic() - self._diagnosed_s >= DIAGNOSIS_TTL_S:
-            check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(HEALTH_CHECK)
-            try:
-                await check(b"", timeout=DIAGNOSIS_TTL_S)
-            except grpc.aio.AioRpcError as error:
-                self._connect_error, self._diagnosed_s = error.details() or "", time.monotonic()
+            self._connect_error, self._diagnosed_s = await self._check_health(DIAGNOSIS_TTL_S), time.monotonic()
         return self._connect_error
 
     def streams(self, payload_limit_bytes: int) -> CallStreams:
@@ -75,6 +85,8 @@ class Connection:
 
     async def close(self) -> None:
         """Close the channel and cancel its calls."""
+        if self.ramp.pinging is not None:
+            self.ramp.pinging.cancel()
         if self._streams is not None:
             await self._streams.close()
         await self.channel.close()

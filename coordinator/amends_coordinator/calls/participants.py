@@ -220,7 +220,7 @@ class GrpcParticipants:
         for instance in instances:
             if self._capacity.has_room(instance) and self._capacity.backpressure.has_room(instance.address, method):
                 connection = self._channels.ready_to(instance)
-                if connection is not None and connection.ramp.allows_more_than(connection.call_count):
+                if connection is not None and self._capacity.ramp_allows(instance, connection):
                     self._capacity.acquire(instance, method)
                     return Slot(instance, connection)
         return None

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from amends.testing import VirtualLoop
-from amends_coordinator.calls.backpressure import DOUBLING_S, RAMP_CALLS, RAMP_INTERVAL_S, Backpressure, Ramp
+from amends_coordinator.calls.backpressure import DOUBLING_S, Backpressure
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome
 
@@ -40,15 +40,5 @@ def test_methods_share_the_window_of_a_full_limit():
         for probes in (1, 1, 2, 4):
             assert send_all(pressure, "pay") == probes
             await asyncio.sleep(DOUBLING_S)
-
-    run(main)
-
-
-def test_ramp_saves_up_no_growth():
-    async def main():
-        ramp = Ramp()
-        for start in (RAMP_CALLS, 2 * RAMP_CALLS):
-            assert sum(map(ramp.allows_more_than, range(start, 5_000))) == RAMP_CALLS
-            await asyncio.sleep(50 * RAMP_INTERVAL_S)
 
     run(main)

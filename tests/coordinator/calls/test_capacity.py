@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from amends_coordinator.calls.backpressure import RAMP_CALLS
+from amends_coordinator.calls.backpressure import FREE_CALLS, RAMP_CALLS
 from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, Outcome, StepKind
@@ -69,6 +69,7 @@ class BlockingServer:
     gate: asyncio.Event = field(default_factory=asyncio.Event)
     begun: list[str] = field(default_factory=list[str])
     remaining_s: list[float] = field(default_factory=list[float])
+    pings: int = 0
     at_once: int = 0
     most_at_once: int = 0
 
@@ -94,6 +95,9 @@ async def listening(desk: BlockingServer) -> AsyncGenerator[BlockingServer]:
 
     class Everything(grpc.GenericRpcHandler):
         def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
+            if handler_call_details.method.startswith("/grpc.health."):
+                desk.pings += 1
+                return None
             return grpc.unary_unary_rpc_method_handler(desk.answer)
 
     server = grpc.aio.server()
@@ -371,11 +375,12 @@ async def test_call_for_a_removed_service_does_not_block_the_queue() -> None:
     assert desk.begun == ["s-0", "s-2"]
 
 
-async def test_burst_beyond_the_ramp_still_runs_at_once() -> None:
-    directory, count = Directory(), 2 * RAMP_CALLS + 50
+async def test_burst_grows_by_one_ramp_per_round_trip() -> None:
+    directory, count = Directory(), FREE_CALLS + 4 * RAMP_CALLS
     async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("a", desk.address, capacity=0)
         calls = asyncio.gather(*(participants.call(request(f"s{number}")) for number in range(count)))
         await eventually(lambda: desk.has_begun(count), what="every call")
+        assert desk.pings >= 4
         desk.gate.set()
         assert {answer.outcome for answer in await calls} == {Outcome.SUCCEEDED}

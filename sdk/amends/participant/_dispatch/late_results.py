@@ -1,7 +1,9 @@
-"""Gives a retry the result of a sync handler that outlived its attempt, so that the work is not done again.
+"""Gives a retry the result of a handler whose reply came too late, so that the work is not done again.
 
-A thread cannot be cancelled, so such a handler finishes although nobody receives its reply. The results are kept per
-process and for one retry. Across processes, deduplication remains the job of the handler or the barrier.
+A thread cannot be cancelled, so a sync handler finishes although nobody receives its reply. A busy event loop can also
+delay any reply beyond its deadline. The results are kept per process and for one retry.
+
+Across processes, deduplication remains the job of the handler or the barrier.
 """
 
 from __future__ import annotations

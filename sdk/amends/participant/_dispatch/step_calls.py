@@ -158,7 +158,7 @@ class StepCalls:
         return step
 
     async def _run_once(self, call: Call, step: StepContext) -> Verdict:
-        if call.method.sync and (late := self._late_results.take(step)) is not None:
+        if step.attempt > 1 and (late := self._late_results.take(step)) is not None:
             self._late_results.keep(step, late, is_lost=False)  # This reply may be too late as well.
             return late
         return await self._run_within_limits(call, step)
@@ -185,16 +185,17 @@ class StepCalls:
             left_s = step.time_remaining() or 0.0
             if left_s < timeout_s / 50:  # The coordinator cancels a call just before our clock's deadline.
                 self._warn_of_timeout(call, step, timeout_s)
-        if isinstance(context, BufferedContext) and (context.has_ended() or left_s < timeout_s / 2):
-            self._keep_for_retry(step, verdict, context)
+        is_lost = isinstance(context, BufferedContext) and context.has_ended()
+        if (is_lost or left_s < timeout_s / 2) and step.state.guard is None:  # A barrier stores the result itself.
+            self._keep_for_retry(step, verdict, context, is_lost=is_lost)
         return verdict
 
-    def _keep_for_retry(self, step: StepContext, verdict: Verdict, context: BufferedContext) -> None:
-        if step.state.guard is not None or context.may_stop_early:  # A barrier stores the result itself.
+    def _keep_for_retry(self, step: StepContext, verdict: Verdict, context: HandlerContext, *, is_lost: bool) -> None:
+        if _may_have_stopped_early(context):
             return
         if isinstance(verdict, wire.Refusal):
-            verdict = replace(verdict, trailers=(*context.trailing_metadata(), *verdict.trailers))
-        self._late_results.keep(step, verdict, is_lost=context.has_ended())
+            verdict = replace(verdict, trailers=(*(context.trailing_metadata() or ()), *verdict.trailers))
+        self._late_results.keep(step, verdict, is_lost=is_lost)
 
     def _warn_of_timeout(self, call: Call, step: StepContext, timeout_s: float) -> None:
         if call.method.name not in self._slow_methods:
@@ -247,6 +248,14 @@ class StepCalls:
         finally:
             if step.state.writes is not None:
                 self._earlier_attempts.remember(*attempt, writes)
+
+
+def _may_have_stopped_early(context: HandlerContext) -> bool:
+    """Return whether the handler learned that its call had ended. Its result then proves nothing."""
+    if isinstance(context, BufferedContext):
+        return context.may_stop_early
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
 
 
 def _must_propagate(error: BaseException, call: Call) -> bool:
