@@ -23,6 +23,8 @@ from amends.errors import EmbeddedError
 from amends.participant import _arguments as arguments
 from amends.participant._code_check import log_incompatibilities
 from amends.participant._dispatch.concurrency import wait_uninterrupted
+from amends.participant._dispatch.services import read_servicer
+from amends.participant._dry_import import stop_dry_import
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 
 if TYPE_CHECKING:
@@ -81,10 +83,11 @@ class Node:
     def __init__(self, options: Options) -> None:
         if any(node.inherited for node in _running()):
             raise forked_error()
+        self._name, self._services = options.name, arguments.items(options.services)
+        stop_dry_import(each for service in self._services for each in read_servicer(service))
         self._settings, self._identity = identify(options.url, options.settings)
         self._sockets, self._pid = NodeSockets(self._identity), os.getpid()
         self.address = address_of(self._sockets.api)
-        self._name, self._services = options.name, arguments.items(options.services)
         self._server = LocalServer(
             options.name,
             coordinator=self.address,

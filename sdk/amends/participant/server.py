@@ -31,6 +31,7 @@ from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.health import Health
 from amends.participant._dispatch.services import ServedService, check_streams, descriptors_of, read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
+from amends.participant._dry_import import stop_dry_import
 from amends.participant.errors import CannotListenError, InvalidParticipantError, NotStartedError
 from amends.participant.registration import Registration
 from amends.v1.registry_service_pb2 import ParticipantInstance, RegisterParticipantRequest
@@ -185,6 +186,7 @@ class ParticipantServer:
                 raise InvalidParticipantError(f"participant {self._name} is already running: stop() it first")
             if not self._services:
                 raise InvalidParticipantError(f"participant {self._name} serves nothing: add() a servicer first")
+            stop_dry_import(self._services.values())
             self._running = await self._start()
 
     async def serve(self) -> None:

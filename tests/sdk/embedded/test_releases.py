@@ -86,3 +86,29 @@ def test_application_starts_and_stops_although_its_check_fails_or_hangs(url, mon
         handle = client.start(till.pay, till.Payment())
         handle.signal("approval", till.Answer())
         assert handle.wait(BOUND).output.text == "500 EUR"
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "amends.embedded_sync(URL, services=[till])",
+        "asyncio.run(amends.embedded(URL, services=[till]).__aenter__())",
+        "server = amends.ParticipantServer('till', coordinator=ADDRESS); server.add(till); asyncio.run(server.start())",
+    ],
+)
+def test_check_does_not_let_the_target_serve(url, tmp_path, start):
+    target = tmp_path / "unguarded.py"
+    with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
+        client.start(till.pay, till.Payment())
+    target.write_text(
+        "import asyncio, amends\n"
+        f"from {till.__name__} import Payment\n"
+        f"URL, ADDRESS, till = {url!r}, {client.target!r}, amends.Service('embedded.RenamedTill')\n"
+        "@till.step\n"
+        "def charge(payment: Payment) -> None: ...\n"
+        f"{start}\n"
+        "raise AssertionError('it has started')\n"
+    )
+    result = CliRunner().invoke(app, ["check", str(target), "--against", url])
+    assert result.exit_code == 1, result.output
+    assert "1 unfinished saga: this code lacks the method embedded.Till/Charge" in result.stdout

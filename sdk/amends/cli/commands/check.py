@@ -12,7 +12,7 @@ from amends._operator.payloads import dump_json
 from amends._shared.formats import cut
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
-from amends.cli.commands.targets import Candidate, candidates, services_in
+from amends.cli.commands.targets import Candidate, candidates
 from amends.cli.connection import call
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
@@ -21,8 +21,7 @@ from amends.participant._dispatch.services import descriptors_of
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
 
 if TYPE_CHECKING:
-    from types import ModuleType
-
+    from amends.participant._dispatch.services import ServedService
     from amends.v1.saga_definition_pb2 import SagaDefinition
 
 Targets = Annotated[
@@ -63,13 +62,13 @@ def check(
     """
     if participant and against is None:
         raise CommandError("--participant needs --against.", exit_code=USAGE)
-    modules: list[ModuleType] | None = None if against is None else []
-    found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include), modules)]
+    services: list[ServedService] | None = None if against is None else []
+    found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include), services)]
     report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
     findings = None
     # A module that fails to import has a fault and no name. Its services would be reported as missing.
     if against is not None and all(each.name for each in found):
-        findings = _incompatibilities(modules or [], clean(against), participant)
+        findings = _incompatibilities(services or [], clean(against), participant)
         fields = Incompatibility.DESCRIPTOR.fields_by_name
         report["findings"] = [{name: getattr(each, name) for name in fields} for each in findings]
     if as_data:
@@ -86,14 +85,14 @@ def check(
     raise typer.Exit(int(bool(findings) or any(each.faults or (strict and each.warnings) for each in found)))
 
 
-def _incompatibilities(modules: list[ModuleType], address: str, participant: str) -> list[Incompatibility]:
-    if not (services := services_in(modules)):
+def _incompatibilities(services: list[ServedService], address: str, participant: str) -> list[Incompatibility]:
+    if not services:
         raise CommandError(
             "--against found no amends.Service or servicer class at module level.",
             "Name the module that defines or imports the participant's services.",
             exit_code=USAGE,
         )
-    names, files = [each.name for each in services], descriptors_of(services)
+    names, files = sorted({each.name for each in services}), descriptors_of(services)
     request = ListIncompatibilitiesRequest(
         name=participant, services=names, descriptors=files, payload_classes=payload_classes(files)
     )

@@ -13,7 +13,7 @@ import re
 import sys
 import traceback
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
 from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -30,6 +30,7 @@ from amends._shared.modules import is_existing_file, is_path, module_name, searc
 from amends.cli.commands.definition_files import read_definition
 from amends.errors import DefinitionError, WrongMessageError
 from amends.participant._dispatch.services import ServedService, read_servicer, services_of_class
+from amends.participant._dry_import import ImportStopped, dry_import
 from amends.v1.saga_definition_pb2 import SagaDefinition
 
 BUILDER_ERRORS = (DefinitionError, WrongMessageError)
@@ -48,14 +49,14 @@ class Candidate:
 
 
 def candidates(
-    targets: Sequence[str], described: FileDescriptorSet, modules: list[ModuleType] | None = None
+    targets: Sequence[str], described: FileDescriptorSet, services: list[ServedService] | None = None
 ) -> Iterator[Candidate]:
     """Yield each definition in the targets once. Raises `CommandError` if a target cannot be loaded.
 
     Args:
         targets: `pkg.module[:name]`, `path/to/module.py[:name]` or `path/to/definition.json`. A pipe holds JSON.
         described: Descriptors for JSON files that do not carry their own.
-        modules: Receives each target's module and those that it imports. A target then needs no saga.
+        services: Receives the services of each target, which is kept from serving them. A target then needs no saga.
     """
     seen: set[int] = set()
     for target in targets:
@@ -66,12 +67,18 @@ def candidates(
             continue
         loaded = set(sys.modules)
         try:
-            module = _imported(place)
+            with nullcontext() if services is None else dry_import():
+                module = _imported(place)
+        except ImportStopped as stopped:
+            assert services is not None
+            services += stopped.services
+            sys.stderr.write(f"{place} starts its services when it is imported, so only those services are checked.\n")
+            continue
         except BUILDER_ERRORS as error:
             yield Candidate(f"{place}{_line(error, place)}", "", None, str(error))
             continue
-        if modules is not None:
-            modules += [module, *(each for key, each in list(sys.modules.items()) if key not in loaded)]
+        if services is not None:
+            services += _services_in([module, *(each for key, each in list(sys.modules.items()) if key not in loaded)])
             if not (name or any(_at_module_level(module))):
                 continue
         for attribute, saga in _sagas(module, target, name):
@@ -80,7 +87,7 @@ def candidates(
                 yield _built(f"{place}:{attribute}", saga)
 
 
-def services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
+def _services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
     """Return the services of each `Service` and servicer class at module level, except those of gRPC and amends."""
     found: list[ServedService] = []
     for value in (each for module in modules for each in list(getattr(module, "__dict__", {}).values())):
@@ -88,7 +95,7 @@ def services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
             found += read_servicer(value)
         elif issubclass(type(value), type):
             found += services_of_class(cast("type", value))
-    return list({each.name: each for each in found if not each.name.startswith(("grpc.", "amends."))}.values())
+    return [each for each in found if not each.name.startswith(("grpc.", "amends."))]
 
 
 def _is_stream(place: str) -> bool:

@@ -1,0 +1,40 @@
+"""Keeps an application from serving while `amends check --against` imports it.
+
+A module may start its services as it is imported. The unchecked code would then run the sagas that it is compared with.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable
+
+    from amends.participant._dispatch.services import ServedService
+
+_is_dry = ContextVar("amends_dry_import", default=False)
+
+
+class ImportStopped(BaseException):
+    """The module was about to serve these services. Like `SystemExit`, this passes an `except Exception`."""
+
+    def __init__(self, services: Iterable[ServedService]) -> None:
+        self.services = list(services)
+
+
+@contextmanager
+def dry_import() -> Generator[None]:
+    """Make embedded mode and `ParticipantServer` raise `ImportStopped` instead of starting."""
+    token = _is_dry.set(True)
+    try:
+        yield
+    finally:
+        _is_dry.reset(token)
+
+
+def stop_dry_import(services: Iterable[ServedService]) -> None:
+    """Raise `ImportStopped` inside `dry_import`. Only then are the services iterated."""
+    if _is_dry.get():
+        raise ImportStopped(services)
