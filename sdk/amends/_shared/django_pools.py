@@ -33,13 +33,16 @@ FIRST_CHECK_S, MAX_CHECK_INTERVAL_S = 0.02, 0.5
 STARVED_S = 2.0
 """A handler that has waited this long for a connection is starved. The default timeout of its call is 5 s."""
 
-# Django itself sets the time zone of each pooled connection.
+# Django itself sets the time zone and the `assume_role` of each pooled connection. `pg_settings` lists neither the role
+# nor a custom parameter such as `app.tenant`. Row-level security may read one, so it counts as session state.
 _HAS_SESSION_STATE = """
     SELECT EXISTS (SELECT FROM pg_cursors WHERE is_holdable)
         OR EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())
         OR EXISTS (SELECT FROM pg_class WHERE relnamespace = pg_my_temp_schema())
         OR EXISTS (SELECT FROM pg_settings WHERE source = 'session' AND name <> 'TimeZone')
         OR EXISTS (SELECT FROM pg_listening_channels())
+        OR EXISTS (SELECT FROM pg_policy WHERE row_security_active(polrelid))
+        OR current_user <> COALESCE(%s, session_user)
 """
 
 _lock = threading.Lock()
@@ -111,7 +114,7 @@ class _Held:
         if self.connection.connection is None or not self.connection.autocommit:
             return
         with suppress(Error), self.connection.cursor() as cursor:  # a broken connection has nothing to lose
-            cursor.execute(_HAS_SESSION_STATE)
+            cursor.execute(_HAS_SESSION_STATE, [self.connection.settings_dict["OPTIONS"].get("assume_role")])
             self.is_pinned = cursor.fetchone()[0]
         if not self.is_pinned:
             self.connection.close()
@@ -130,8 +133,9 @@ class _Held:
         if len(pinned) >= pool.max_size and held[-1] is self and _is_handler_starved(alias):
             raise UnsupportedRuntimeError(
                 f"{doing}: a step needs a connection to the database {alias!r}, but all {pool.max_size} in Django's "
-                "pool belong to callers that wait for a saga inside a transaction, or with a cursor, lock or other "
-                "session state. Wait after the block, use amends.django.start_saga, or raise the pool's max_size. "
+                "pool belong to callers that wait for a saga inside a transaction, under row-level security, or with "
+                "a cursor, lock or other session state. "
+                "Wait after the block, use amends.django.start_saga, or raise the pool's max_size. "
                 "Under ATOMIC_REQUESTS add @transaction.non_atomic_requests. A saga that has started keeps running"
             )
         return False

@@ -5,6 +5,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from weakref import WeakSet
@@ -207,6 +208,7 @@ async def test_transactions_may_fill_the_pool_if_no_step_needs_it(shop):
         "SELECT pg_advisory_lock_shared(1)",
         "CREATE TEMPORARY TABLE cart ()",
         "SET search_path = tenant",
+        "SET ROLE pg_read_all_data",
     ],
 )
 async def test_a_connection_with_session_state_is_kept(shop, statement):
@@ -219,3 +221,25 @@ async def test_a_connection_with_session_state_is_kept(shop, statement):
         return outcome
 
     assert_each_ran_once(shop, await wsgi(view))
+
+
+async def test_a_connection_under_row_level_security_is_kept(shop):
+    """PostgreSQL lists no custom parameter, so the next connection could belong to another tenant."""
+
+    def prepare(order):
+        shop.sql("CREATE TABLE invoice AS SELECT generate_series(0, 3) AS tenant")
+        shop.sql("ALTER TABLE invoice ENABLE ROW LEVEL SECURITY")
+        shop.sql("CREATE POLICY own ON invoice USING (tenant = current_setting('app.tenant')::int)")
+
+    def view(order):
+        shop.sql("SET ROLE pg_read_all_data")  # a superuser bypasses the policy
+        connection = connections[shop.alias]
+        connection.settings_dict["OPTIONS"]["assume_role"] = "pg_read_all_data"
+        shop.sql(f"SET app.tenant = {order.number}")
+        shop.fill_pool()
+        with suppress(UnsupportedRuntimeError):
+            shop.run(order)
+        return connection.connection is not None, shop.sql("SELECT tenant FROM invoice")
+
+    assert await wsgi(prepare, 1) == [None]
+    assert await wsgi(view) == [(True, tenant) for tenant in range(POOL_SIZE)]
