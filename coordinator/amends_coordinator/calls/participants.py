@@ -120,7 +120,7 @@ class GrpcParticipants:
         text = f"participant {request.participant} is full: no slot became free in time"
         for instance in instances:
             if (reply := self._capacity.backpressure.last_reply(instance.address, request.method)) is not None:
-                answer = _not_sent(f"{text} ({reply.message}); start more instances or raise the limit", reason=FULL)
+                answer = _not_sent(f"{text} ({reply.message})", reason=FULL)
                 return replace(answer, retry_delay_us=reply.retry_delay_us)
         capacity = sum(instance.capacity for instance in instances)
         return _not_sent(f"{text} (capacity {capacity}); start more instances or raise the capacity", reason=FULL)

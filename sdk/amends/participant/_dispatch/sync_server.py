@@ -27,10 +27,11 @@ if TYPE_CHECKING:
 class SyncStepInterceptor(grpc.ServerInterceptor):
     """Runs the unary methods of your own sync gRPC server as saga steps.
 
-        server = grpc.server(ThreadPoolExecutor(16), interceptors=[Authenticate(), SyncStepInterceptor("payments")])
+        steps = SyncStepInterceptor("payments", capacity=16)
+        server = grpc.server(ThreadPoolExecutor(16), interceptors=[Authenticate(), steps])
 
     Put it last, because later interceptors count as part of the handler. gRPC's standard services, such as health, pass
-    through. Register the server with a `SyncAnnouncer`.
+    through. Register the server with a `SyncAnnouncer`, and give its `Announcer` the same `capacity`.
 
     Args:
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
