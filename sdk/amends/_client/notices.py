@@ -32,12 +32,14 @@ class Notices:
     Attributes:
         warn: Receives each warning.
         on_outage: Receives the error when an outage starts, and None when it ends.
+        cli_address: The `--coordinator` of a repair command.
     """
 
     def __init__(self, get_saga: Callable[[str], Awaitable[Saga]], target: str = "") -> None:
         self.warn: Callable[[str], None] = logging.getLogger("amends.client").warning
         self.on_outage: Callable[[CoordinatorUnavailableError | None], None] = self._warn_of_outage
-        self._get_saga, self._target = get_saga, target
+        self.cli_address = target
+        self._get_saga = get_saga
         self._seen_letters = OrderedDict[str, None]()
         self._letter_counts, self._window_end_s = Counter[tuple[str, str, int]](), 0.0
         self._in_outage = False
@@ -105,9 +107,8 @@ class Notices:
     def _describe(self, letter: DeadLetter) -> str:
         letter_id, reason = cut(letter.dead_letter_id, 256), _reason(letter)
         cause = f"{reason}: {cut(letter.last_error, 1_000)}" if letter.last_error else reason
-        return (
-            f"needs an operator for dead letter {letter_id} ({cause}); {repair_advice(letter_id, reason, self._target)}"
-        )
+        advice = repair_advice(letter_id, reason, self.cli_address)
+        return f"needs an operator for dead letter {letter_id} ({cause}); {advice}"
 
     def _warn_of_outage(self, error: CoordinatorUnavailableError | None) -> None:
         if error is not None:

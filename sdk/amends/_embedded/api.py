@@ -130,6 +130,10 @@ class _Client(SagaClient):
         super().__init__(node.address)
         self._node = node
 
+    def _connect(self) -> None:
+        super()._connect()
+        super()._connection().notices.cli_address = self._node.cli_address
+
     def _connection(self) -> Transport:
         self._node.check_usable()
         if self._transport is None:

@@ -88,6 +88,7 @@ class Node:
         self._settings, self._identity = identify(options.url, options.settings)
         self._sockets, self._pid = NodeSockets(self._identity), os.getpid()
         self.address = address_of(self._sockets.api)
+        self.cli_address = address_of(self._sockets.link)  # Unlike `address`, it is the same after a restart.
         self._server = LocalServer(
             options.name,
             coordinator=self.address,
@@ -177,7 +178,7 @@ class Node:
                 await asyncio.wait([checking], timeout=CHECK_WAIT_S)
             if relay is not None:
                 await stack.enter_async_context(relay())
-            log.info("the CLI reaches this application with --coordinator %s", address_of(self._sockets.link))
+            log.info("the CLI reaches this application with --coordinator %s", self.cli_address)
             self._started.set()
             await _either(serving, self._stop_requested)
 
@@ -192,7 +193,7 @@ class Node:
 
         embedding = bootstrap.Embedding(
             api_address=self.address,
-            cli_address=address_of(self._sockets.link),
+            cli_address=self.cli_address,
             participant=self._announcement(),
             stop_participant=self._server.stop,
         )

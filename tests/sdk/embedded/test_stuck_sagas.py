@@ -41,6 +41,7 @@ async def test_dead_letter_is_announced_with_a_command_that_repairs_it(url, capl
         [logged], [noticed] = warnings(caplog, "amends.coordinator"), warnings(caplog, "amends.client")
         for text in (logged, noticed, str(timeout.value)):
             assert re.search(r"KeyError.*`amends deadletter retry one/charge/action/1 ", text)
+            assert amends.embedded_address(url) in text  # It survives the restart that fixes the bug.
         prices["good"] = 1
         command = shlex.split(logged.split("`")[1])
         assert (await asyncio.to_thread(CliRunner().invoke, app, command[1:])).exit_code == 0
