@@ -68,6 +68,8 @@ VIRTUAL_TIME_MARKER = re.compile(r"pytest\.mark\.virtual_time\b")
 FAULT_SCHEDULES = (
     "tests/verification/model/simulation/",
     "tests/verification/chaos/",
+    "tests/verification/soak/",
+    "tests/sdk/django/test_pool.py",
     "tests/system/compatibility/replica.py",
     "tests/verification/generated/",
     "tests/support/generated/",

@@ -16,6 +16,7 @@ from amends.cli.app import app
 from amends_coordinator.engine.registry.code_check import CodeCheck
 from tests.sdk.embedded import till
 from tests.sdk.embedded.shop import BOUND, QUICK
+from tests.support.processes import spawn
 from tests.support.release import THIRD_RELEASE, extract_release, python_path
 from tests.support.waiting import eventually_blocking
 
@@ -25,9 +26,10 @@ pytestmark = pytest.mark.slow
 @contextmanager
 def worker(url, release, **variables):
     command, env = [sys.executable, "-m", till.__name__, url], os.environ | {"RELEASE": release} | variables
-    with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True) as process:
+    with spawn(command, env=env, stdin=subprocess.PIPE, text=True) as process:
         yield process.stdin
-    assert process.returncode == 0
+        process.stdin.close()
+        assert process.wait() == 0
 
 
 @pytest.mark.parametrize(("release", "charged"), [("currency", "500 JPY"), ("removed", "500 EUR")])
@@ -75,10 +77,11 @@ def test_field_that_is_removed_with_the_upgrade_of_amends_is_not_lost(url, tmp_p
     assert '("currency",)' in shown
 
 
-@pytest.mark.parametrize("delay_s", [0, 3_600])
-def test_application_starts_and_stops_although_its_check_fails_or_hangs(url, monkeypatch, delay_s):
+@pytest.mark.parametrize("hangs", [False, True])
+def test_application_starts_and_stops_although_its_check_fails_or_hangs(url, monkeypatch, hangs):
     async def run(*_):
-        await asyncio.sleep(delay_s)
+        if hangs:
+            await asyncio.Event().wait()
         raise RuntimeError
 
     monkeypatch.setattr(CodeCheck, "run", run)
