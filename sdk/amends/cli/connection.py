@@ -90,12 +90,13 @@ ADVICE = {
 
 
 @asynccontextmanager
-async def connect(address: str) -> AsyncGenerator[Connection]:
+async def connect(address: str, *, read_only: bool = False) -> AsyncGenerator[Connection]:
     """Open a connection. A `CoordinatorError` that leaves the block becomes a `CommandError`.
 
-    A ledger's URL leads to the application that embeds it. Without one, this process serves the read RPCs itself.
+    A ledger's URL leads to the application that embeds it. Without one, or with `read_only`, this process serves the
+    read RPCs itself.
     """
-    if not is_ledger_alone(address):
+    if not (read_only or is_ledger_alone(address)):
         async with _connect(amends.embedded_address(address) if is_ledger_url(address) else address) as connection:
             yield connection
         return
@@ -129,11 +130,12 @@ def call(
     request: Request,
     *,
     timeout_s: float | None = None,
+    read_only: bool = False,
 ) -> Response:
     """Connect, make one call at a node that is available, and return its response."""
 
     async def send() -> Response:
-        async with connect(address) as api:
+        async with connect(address, read_only=read_only) as api:
             outage = Outage(api.notices, api.spare_count)
             while True:
                 try:

@@ -6,7 +6,7 @@ A module may start its services as it is imported. The unchecked code would then
 from __future__ import annotations
 
 from contextlib import contextmanager
-from contextvars import ContextVar
+from threading import Event
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from amends.participant._dispatch.services import ServedService
 
-_is_dry = ContextVar("amends_dry_import", default=False)
+_is_dry = Event()
 
 
 class ImportStopped(BaseException):
@@ -26,15 +26,15 @@ class ImportStopped(BaseException):
 
 @contextmanager
 def dry_import() -> Generator[None]:
-    """Make embedded mode and `ParticipantServer` raise `ImportStopped` instead of starting."""
-    token = _is_dry.set(True)
+    """Make embedded mode and `ParticipantServer` raise `ImportStopped` instead of starting, on any thread."""
+    _is_dry.set()
     try:
         yield
     finally:
-        _is_dry.reset(token)
+        _is_dry.clear()
 
 
 def stop_dry_import(services: Iterable[ServedService]) -> None:
     """Raise `ImportStopped` inside `dry_import`. Only then are the services iterated."""
-    if _is_dry.get():
+    if _is_dry.is_set():
         raise ImportStopped(services)

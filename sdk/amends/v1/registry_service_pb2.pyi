@@ -487,7 +487,7 @@ class ListIncompatibilitiesRequest(_message.Message):
     DESCRIPTORS_FIELD_NUMBER: _builtins.int
     PAYLOAD_CLASSES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The participant that will run the code. Empty: those that have had one of `services`, or else the only one."""
+    """The participant that will run the code. Empty: those that have had one of `services`, or else the embedded one."""
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Full names of the code's gRPC services; each must be in `descriptors`. Required."""

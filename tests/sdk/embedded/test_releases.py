@@ -12,6 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 import amends
+from amends._embedded.ledger_reader import is_running
 from amends.cli.app import app
 from amends_coordinator.engine.registry.code_check import CodeCheck
 from tests.sdk.embedded import till
@@ -66,7 +67,13 @@ def test_check_and_start_up_report_the_same_findings(url, caplog):
 
 def test_field_that_is_removed_with_the_upgrade_of_amends_is_not_lost(url, tmp_path, caplog):
     with worker(url, "currency", PYTHONPATH=python_path(extract_release(tmp_path, THIRD_RELEASE))) as starts:
-        starts.write("JPY\nEUR\n")
+        print("JPY\nEUR", file=starts, flush=True)
+        eventually_blocking(lambda: is_running(url), what="the older worker runs", bound_s=BOUND.total_seconds())
+        eventually_blocking(
+            lambda: "Payment.currency" in CliRunner().invoke(app, ["check", till.__name__, "--against", url]).stdout,
+            what="the check works beside the older worker",
+            bound_s=BOUND.total_seconds(),
+        )
     with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
         for saga_id in ("JPY", "EUR"):
             client.signal(saga_id, "approval", till.Answer())
@@ -95,6 +102,7 @@ def test_application_starts_and_stops_although_its_check_fails_or_hangs(url, mon
     "start",
     [
         "amends.embedded_sync(URL, services=[till])",
+        "futures.ThreadPoolExecutor().submit(amends.embedded_sync, URL, services=[till]).result().close()",
         "asyncio.run(amends.embedded(URL, services=[till]).__aenter__())",
         "server = amends.ParticipantServer('till', coordinator=ADDRESS); server.add(till); asyncio.run(server.start())",
     ],
@@ -105,6 +113,7 @@ def test_check_does_not_let_the_target_serve(url, tmp_path, start):
         client.start(till.pay, till.Payment())
     target.write_text(
         "import asyncio, amends\n"
+        "from concurrent import futures\n"
         f"from {till.__name__} import Payment\n"
         f"URL, ADDRESS, till = {url!r}, {client.target!r}, amends.Service('embedded.RenamedTill')\n"
         "@till.step\n"

@@ -64,11 +64,11 @@ async def serving(address, code, name="till"):
         yield
 
 
-async def findings(address, old, **edits):
+async def findings(address, old, name="", **edits):
     new = version(**ORIGINAL | edits)
     files = files_of([new.module.till.descriptor])
     request = ListIncompatibilitiesRequest(
-        services=[new.module.till.name], descriptors=files, payload_classes=payload_classes(files)
+        name=name, services=[new.module.till.name], descriptors=files, payload_classes=payload_classes(files)
     )
     async with grpc.aio.insecure_channel(address) as channel:
         response = await RegistryServiceStub(channel).ListIncompatibilities(new.renamed(request, old.__name__))
@@ -130,6 +130,19 @@ async def test_findings_count_the_sagas_that_may_still_make_a_call(url, caplog):
         async with serving(address, version().module):  # its service has another name
             line = f"definition order, step ship, 3 unfinished sagas: this code lacks the method {old.till.name}/Ship"
             await eventually(lambda: line in caplog.text, what="the start is warned")
+
+
+async def test_check_asks_for_an_unclear_participant_and_refuses_a_mistyped_one():
+    old, unrelated = version(**ORIGINAL).module, version().module
+    async with coordinator("memory:") as address, SagaClient(address) as client:
+        async with serving(address, old):
+            await start_and_charge(client, old.saga, old.Order())
+        with pytest.raises(grpc.aio.AioRpcError, match="name the one that will: till"):
+            await findings(address, unrelated)
+        assert not await findings(address, unrelated, "mail")
+        assert await findings(address, unrelated, "till") == {"order charge  1", "order ship  1"}
+        with pytest.raises(grpc.aio.AioRpcError, match="no participant is named tlil; these services belong to till"):
+            await findings(address, old, "tlil")
 
 
 async def test_validators_are_compared_with_the_code_that_ran():

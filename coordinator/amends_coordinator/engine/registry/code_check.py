@@ -38,12 +38,13 @@ class CodeCheck:
 
     Args:
         code: The code to compare.
-        name: Its participant. "" selects those that have had one of its services, or else the only one.
+        name: Its participant. "" selects those that have had one of its services, or else the embedded one.
         registry: A registry that is up to date, including its history.
         may_see: Whether the caller may learn about the calls of a service.
 
     Attributes:
         candidates: The known participants, if none of them could be selected.
+        owners: The participants that have had one of the services, if `name` is unknown and so may be mistyped.
     """
 
     def __init__(self, code: Code, name: str, registry: Registry, may_see: Callable[[str], bool]) -> None:
@@ -51,7 +52,9 @@ class CodeCheck:
         had = dict(remote)
         for row in history.deployments():
             had[row.participant] = had.get(row.participant, frozenset()) | history.codes[row.code_version].services
-        names = {name} if name else {each for each in had if len(had) == 1 or had[each] & code.services}
+        owners = {each for each in had if not remote or had[each] & code.services}
+        names = {name} if name else owners
+        self.owners = sorted(owners) if name and name not in had else []
         self.candidates = [] if names else sorted(had)
         self._code, self._names, self._may_see = code, names, may_see
         self._is_embedded = names.isdisjoint(remote)

@@ -109,9 +109,10 @@ class RegistryService:
         self, request: pb.ListIncompatibilitiesRequest, _: Context
     ) -> pb.ListIncompatibilitiesResponse:
         code, principal = await to_thread(self._code, request), current_caller.get().principal
+        is_viewer = principal is None or bool(VIEW.roles & principal.roles)
 
         def may_see(service: str) -> bool:
-            return principal is None or bool(VIEW.roles & principal.roles) or principal.is_granted("serves", service)
+            return principal is None or is_viewer or principal.is_granted("serves", service)
 
         async with self._checking:
             await self._registry.refresh()
@@ -120,6 +121,9 @@ class RegistryService:
             if check.candidates:
                 fault = f"no participant has had these services; name the one that will: {listing(check.candidates)}"
                 raise InvalidRequestError((Violation("name", f"{fault}, or a new one (--participant)"),))
+            if check.owners and is_viewer:  # a participant's grant has already confirmed its name
+                fault = f"no participant is named {request.name}; these services belong to {listing(check.owners)}"
+                raise InvalidRequestError((Violation("name", f"{fault} (--participant)"),))
             found = await check.run(self._ledger, self._catalog)
         return pb.ListIncompatibilitiesResponse(incompatibilities=found[:MAX_INCOMPATIBILITIES])
 

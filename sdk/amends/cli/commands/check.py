@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,11 +14,13 @@ from amends._shared.formats import cut
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import Candidate, candidates
-from amends.cli.connection import call
+from amends.cli.connection import call, is_ledger_url
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
+from amends.errors import CoordinatorError
 from amends.participant._code_check import CHECK_TIMEOUT_S
 from amends.participant._dispatch.services import descriptors_of
+from amends.participant._dry_import import dry_import
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
 
 if TYPE_CHECKING:
@@ -63,14 +66,15 @@ def check(
     if participant and against is None:
         raise CommandError("--participant needs --against.", exit_code=USAGE)
     services: list[ServedService] | None = None if against is None else []
-    found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include), services)]
-    report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
-    findings = None
-    # A module that fails to import has a fault and no name. Its services would be reported as missing.
-    if against is not None and all(each.name for each in found):
-        findings = _incompatibilities(services or [], clean(against), participant)
-        fields = Incompatibility.DESCRIPTOR.fields_by_name
-        report["findings"] = [{name: getattr(each, name) for name in fields} for each in findings]
+    with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
+        found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include), services)]
+        report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
+        findings = None
+        # A module that fails to import has a fault and no name. Its services would be reported as missing.
+        if against is not None and all(each.name for each in found):
+            findings = _incompatibilities(services or [], clean(against), participant)
+            fields = Incompatibility.DESCRIPTOR.fields_by_name
+            report["findings"] = [{name: getattr(each, name) for name in fields} for each in findings]
     if as_data:
         typer.echo(dump_json(report))
     else:
@@ -96,7 +100,19 @@ def _incompatibilities(services: list[ServedService], address: str, participant:
     request = ListIncompatibilitiesRequest(
         name=participant, services=names, descriptors=files, payload_classes=payload_classes(files)
     )
-    response = call(address, lambda api: api.registry.ListIncompatibilities, request, timeout_s=CHECK_TIMEOUT_S)
+    try:
+        return _ask(address, request, read_only=False)
+    except CommandError as error:
+        cause = error.__cause__
+        if not (is_ledger_url(address) and isinstance(cause, CoordinatorError) and cause.reason == "NOT_A_COORDINATOR"):
+            raise
+    return _ask(address, request, read_only=True)  # The running application has an older release, without this RPC.
+
+
+def _ask(address: str, request: ListIncompatibilitiesRequest, *, read_only: bool) -> list[Incompatibility]:
+    response = call(
+        address, lambda api: api.registry.ListIncompatibilities, request, timeout_s=CHECK_TIMEOUT_S, read_only=read_only
+    )
     return list(response.incompatibilities)
 
 

@@ -13,7 +13,7 @@ import re
 import sys
 import traceback
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
+from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -30,7 +30,7 @@ from amends._shared.modules import is_existing_file, is_path, module_name, searc
 from amends.cli.commands.definition_files import read_definition
 from amends.errors import DefinitionError, WrongMessageError
 from amends.participant._dispatch.services import ServedService, read_servicer, services_of_class
-from amends.participant._dry_import import ImportStopped, dry_import
+from amends.participant._dry_import import ImportStopped
 from amends.v1.saga_definition_pb2 import SagaDefinition
 
 BUILDER_ERRORS = (DefinitionError, WrongMessageError)
@@ -56,7 +56,7 @@ def candidates(
     Args:
         targets: `pkg.module[:name]`, `path/to/module.py[:name]` or `path/to/definition.json`. A pipe holds JSON.
         described: Descriptors for JSON files that do not carry their own.
-        services: Receives the services of each target, which is kept from serving them. A target then needs no saga.
+        services: Receives the services of each target, inside `dry_import`. A target then needs no saga.
     """
     seen: set[int] = set()
     for target in targets:
@@ -67,8 +67,7 @@ def candidates(
             continue
         loaded = set(sys.modules)
         try:
-            with nullcontext() if services is None else dry_import():
-                module = _imported(place)
+            module = _imported(place)
         except ImportStopped as stopped:
             assert services is not None
             services += stopped.services

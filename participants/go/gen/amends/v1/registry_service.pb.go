@@ -814,7 +814,7 @@ func (x *ListParticipantsResponse) GetNextPageToken() string {
 // Request of `ListIncompatibilities`. It describes code as `RegisterParticipantRequest` does.
 type ListIncompatibilitiesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The participant that will run the code. Empty: those that have had one of `services`, or else the only one.
+	// The participant that will run the code. Empty: those that have had one of `services`, or else the embedded one.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Full names of the code's gRPC services; each must be in `descriptors`. Required.
 	Services []string `protobuf:"bytes,2,rep,name=services,proto3" json:"services,omitempty"`
