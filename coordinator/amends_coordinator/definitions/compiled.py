@@ -30,7 +30,7 @@ from amends_coordinator.definitions.bindings.response_reads import response_read
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Path, Sender, complete
-from amends_coordinator.definitions.payloads.repeats import is_repeat
+from amends_coordinator.definitions.payloads.repeats import is_repeat, with_removed_fields
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES
 from amends_coordinator.definitions.payloads.wire import comparable, request_to_send
 from amends_coordinator.definitions.plans import plan_of
@@ -204,6 +204,7 @@ class CompiledDefinition:
         if step not in waits:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
         wanted = self._types[StepName(step), Direction.ACTION].response
+        value = with_removed_fields(wanted, stored or b"", value)
         if not has_type(wanted, type_name, value, may_be_renamed=is_declared):
             raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
         try:

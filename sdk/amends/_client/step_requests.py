@@ -203,10 +203,11 @@ class StepRequests:
         built = self.build(fragment)
         step = built.message[0]
         step.action.request.ClearField("literals")
+        message = to_repeatable(call.method.request, call.template.literals, "the request", sends_descriptors=True)
         request = ExecuteStepRequest(
             step=name,
             method=call.method.full_name,
-            request=pack(call.template.literals, "request"),
+            request=pack(message, "request"),
             options=step,
             on_compensated=True,
         )

@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.instances import Unbuilt, computed_fields, constructor_arguments, holds_references
-from amends._definition.payloads import codec_of, message_class, to_message
+from amends._definition.payloads import codec_of, mark_removed, message_class, to_message
 from amends._definition.payloads.codec import VALUE_ERRORS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON
 from amends._definition.references import Scope, Shape, Source, find_field, shape_of_field, shape_of_message, source_of
@@ -83,7 +83,9 @@ class Template(Unbuilt):
         """
         template = saga_definition_pb2.MessageTemplate(forwards_message=self.forwards_message)
         literals = self.message_type.FromString(self.literals.SerializePartialToString())
-        if not inline_marks:
+        if inline_marks:
+            mark_removed(literals)
+        else:
             implied = all(marks_of(each) in (None, implied_marks(each)) for _, each in python_messages(literals))
             table = detach(literals)
             if not implied:

@@ -68,6 +68,7 @@ class PayloadMarks(_message.Message):
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     VALIDATOR_VERSION_FIELD_NUMBER: _builtins.int
     NON_DEFAULT_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELDS_FIELD_NUMBER: _builtins.int
     validated: _builtins.bool
     """Python has run the validators of the sender's class on this value."""
     sets_attributes: _builtins.bool
@@ -104,6 +105,10 @@ class PayloadMarks(_message.Message):
     def non_default(self) -> Global___FieldNumbers:
         """The fields whose value is not the default of the sender's class. Unset: unknown."""
 
+    @_builtins.property
+    def removed_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names in `__amends_removed__` of the sender's class. Only in a payload that may repeat an earlier one."""
+
     def __init__(
         self,
         *,
@@ -119,10 +124,11 @@ class PayloadMarks(_message.Message):
         attributes: _builtins.str = ...,
         validator_version: _builtins.int = ...,
         non_default: Global___FieldNumbers | None = ...,
+        removed_fields: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["non_default", b"non_default"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "non_default", b"non_default", "null_fields", b"null_fields", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "non_default", b"non_default", "null_fields", b"null_fields", "removed_fields", b"removed_fields", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

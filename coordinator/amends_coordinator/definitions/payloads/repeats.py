@@ -1,6 +1,7 @@
-"""Decides whether a payload repeats a stored one, although a deployment may have added fields to its class.
+"""Decides whether a payload repeats a stored one, although a deployment may have edited its class.
 
 An added field makes no difference while it has its default, because that is what the stored payload gives its readers.
+Neither does a field that the sender's class names in `__amends_removed__`.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from google.protobuf.message import DecodeError
 from amends._shared.payloads.edits import mark_non_default
 from amends._shared.payloads.marks import add_marks, marks_of, may_have_marks, python_messages, sent_fields
 from amends._shared.payloads.rules import field_rule
+from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.definitions.payloads.completion import make_unique
 from amends_coordinator.definitions.payloads.wire import comparable
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -54,11 +56,27 @@ def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
     return message.SerializePartialToString(deterministic=True)
 
 
+def with_removed_fields(kind: Descriptor, stored: bytes, sent: bytes) -> bytes:
+    """Return `sent` with the stored values of the fields that its class declares as removed."""
+    if (first := _parse_marked(kind, stored)) is None or (second := _parse_marked(kind, sent)) is None:
+        return sent
+    for (path, old), (sent_path, new) in zip(python_messages(first), python_messages(second), strict=False):
+        if path != sent_path or not (names := (marks_of(new) or PayloadMarks()).removed_fields):
+            continue
+        removed = {each.number for each in old.DESCRIPTOR.fields if each.name in names} - sent_fields(new)
+        FieldMask(paths=[each.name for each, _ in old.ListFields() if each.number in removed]).MergeMessage(old, new)
+        marks, copied = marks_of(old) or PayloadMarks(), PayloadMarks()
+        for name in ("null_fields", "empty_fields", "default_fields"):
+            getattr(copied, name).extend(removed.intersection(getattr(marks, name)))
+        add_marks(new, copied)
+    return second.SerializePartialToString(deterministic=True)
+
+
 def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
-    """Return whether two payloads are equal, apart from fields that one lacks and that have their defaults."""
+    """Return whether two payloads are equal, apart from removed fields and defaults that one of them lacks."""
     if stored == sent:
         return True
-    first, second = _parse_marked(kind, stored), _parse_marked(kind, sent)
+    first, second = _parse_marked(kind, stored), _parse_marked(kind, with_removed_fields(kind, stored, sent))
     if first is not None and second is not None:
         for (_, one), (_, other) in zip(python_messages(first), python_messages(second), strict=False):
             if not (_drop_defaults(one, other) and _drop_defaults(other, one)):

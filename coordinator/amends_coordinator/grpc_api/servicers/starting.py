@@ -11,7 +11,12 @@ from amends_coordinator.auth.policy import require_participants, require_start
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.completion import Sender
-from amends_coordinator.definitions.payloads.repeats import is_repeat, with_default_marks, without_added_defaults
+from amends_coordinator.definitions.payloads.repeats import (
+    is_repeat,
+    with_default_marks,
+    with_removed_fields,
+    without_added_defaults,
+)
 from amends_coordinator.engine.hashing import is_hash_of
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
@@ -140,11 +145,12 @@ class StartHandler:
 
 def _is_input_of(stored: StoredSaga, definition: CompiledDefinition, sent_type: str, value: bytes) -> bool:
     """Compare inputs, by hash if retention has purged the saga."""
+    kind = definition.schema.message(definition.input_type)
+    value = with_removed_fields(kind, stored.saga.input, value)
     try:
         canonical = definition.canonical_input(sent_type, value, is_new=False)
     except PayloadError:
         return False
-    kind = definition.schema.message(definition.input_type)
     if stored.purged is None:
         return is_repeat(kind, stored.saga.input, canonical)
     return any(

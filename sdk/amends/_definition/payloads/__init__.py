@@ -22,11 +22,11 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from amends._definition.payloads.codec import Reading
-from amends._definition.payloads.derive import codec_of
+from amends._definition.payloads.derive import codec_of, mark_removed
 from amends._shared.payloads.edits import mark_non_default
 from amends.errors import DefinitionError, WrongMessageError
 
-__all__ = ["Reading", "codec_of", "from_message", "message_class", "to_message", "to_repeatable"]
+__all__ = ["Reading", "codec_of", "from_message", "mark_removed", "message_class", "to_message", "to_repeatable"]
 
 T = TypeVar("T")
 
@@ -63,8 +63,13 @@ def to_repeatable(payload_type: type, value: object, what: str, *, sends_descrip
     The coordinator must know which fields have their defaults. Descriptors tell it, unless a default is private.
     """
     message, codec = to_message(payload_type, value, what), codec_of(payload_type)
-    if codec is not None and message is not value and (codec.private_defaults or not sends_descriptors):
+    if codec is None:
+        return message
+    if message is value:  # A call such as `pay(order)` has already encoded it, and may be used again.
+        message = codec.message.FromString(message.SerializePartialToString())
+    if codec.private_defaults or not sends_descriptors:
         mark_non_default(message, codec.has_private_default)
+    mark_removed(message)
     return message
 
 

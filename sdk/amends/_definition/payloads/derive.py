@@ -23,10 +23,12 @@ from amends._definition.payloads.codec import SETS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON, SUPPORTED, ValueType, value_type
 from amends._definition.proto_files import camel_case, new_file, register
 from amends._inference.code_analysis import is_constant, reads_configuration
+from amends._shared.payloads.marks import add_marks, marks_of, python_messages
 from amends._shared.payloads.rules import DATACLASS, UNION
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+from amends.v1.payload_marks_pb2 import PayloadMarks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,6 +48,7 @@ _CONTAINERS: Mapping[object, type] = {
 }
 
 _codecs: dict[type, Codec] = {}
+_removals: dict[type[Message], PayloadMarks] = {}
 
 
 def codec_of(cls: object, parents: tuple[type, ...] = ()) -> Codec | None:
@@ -86,7 +89,16 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
         for each in defaulted:
             _describe_default(codec, each, parents)
     codec.message = _message_class(codec, _full_name(cls), what)
+    if codec.removed_fields:
+        _removals[codec.message] = PayloadMarks(removed_fields=codec.removed_fields)
     return codec
+
+
+def mark_removed(message: Message) -> None:
+    """Record `__amends_removed__` at any depth, so that the coordinator recognises a repeat of an older payload."""
+    for _, inner in python_messages(message) if _removals else ():
+        if (marks := _removals.get(inner.__class__)) is not None and marks_of(inner) is not None:
+            add_marks(inner, marks)
 
 
 def _removed_fields(cls: type, codec: Codec) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from pydantic import BaseModel, Field, create_model, field_validator
 
-from amends import Saga, errors
+from amends import Saga, Service, errors
 from amends._client.start_requests import StoredStart, start_request
 from amends._definition.payloads import Reading, from_message, message_class, to_message
 from amends._shared.payloads.marks import attach, table_in_any
@@ -115,6 +115,50 @@ def test_a_reverted_release_repeats_a_start_and_a_signal(edit):
             await client.start(old, same, saga_id="other")
 
     rehearse(scenario)
+
+
+@pytest.mark.parametrize("case", [*ADDED, "required", "nested", "replaced"])
+def test_a_repeat_is_recognised_after_a_declared_removal(case):
+    hint, options, value = ADDED.get(case, (str, {}, "JPY"))
+    added = [("note", str, "")] if case == "replaced" else []
+    old = release("Order", ("amount", int), ("more", hint, field(**options)))
+    new = release("Order", ("amount", int), *added, __amends_removed__=("more",))
+    first, same, different = old(5, value), new(5), new(6)
+    if case == "nested":
+        old, new = release("Cart", ("lines", list[old])), release("Cart", ("lines", list[new]))
+        first, same, different = old([first, first]), new([same, same]), new([same, different])
+    stage, edited = Stage(), Stage()
+    edited.service = Service(f"{stage.service.name}Edited", aliases=[stage.service.name])
+    old_pay = stage.step("pay", old, Wrapping, Wrapping(), undo=True)
+    pay = edited.step("pay", new, Wrapping, undo=True)
+
+    async def scenario(rehearsal):
+        client = rehearsal.client
+        await client.start(waiting(old, old), first, saga_id="s")
+        await client.signal("s", "approval", first)
+        await client.signal("s", "approval", same)
+        with pytest.raises(errors.SignalConflictError):
+            await client.signal("s", "approval", different)
+        for saga in ("order", waiting(new, new)):
+            await client.start(saga, same, saga_id="s")
+            with pytest.raises(errors.SagaIdInUseError):
+                await client.start(saga, different, saga_id="s")
+        async with client.open(name="cart", saga_id="c") as cart:
+            await cart.call("pay", old_pay(first))
+            await cart.on_compensated("sorry", old_pay(first))
+            if not added:  # A client cannot tell that edit from a rename when it reads the effect's report.
+                async with cart.effect("local", compensation=old_pay(first)) as effect:
+                    effect.done(first)
+            cart.detach()
+        async with client.open(name="cart", saga_id="c", resume=True) as cart:
+            assert await cart.call("pay", pay(same)) == Wrapping()
+            await cart.on_compensated("sorry", pay(same))
+            async with cart.effect("local", compensation=pay(same)) as effect:
+                if effect.recorded != same:
+                    effect.done(same)
+        assert stage.calls == [("pay", first)]
+
+    rehearse(scenario, stage.service)
 
 
 @pytest.mark.parametrize("sender", [Cli, Grpcurl])
@@ -301,6 +345,7 @@ def test_a_client_repeats_a_step_with_an_edited_class(edit):
             await saga.call("pay", old, first)
             await saga.call("again", old, first)
             await saga.call("again", new, same)
+            await saga.call("again", new(same))
             for each in different:
                 with pytest.raises(errors.StepNameInUseError):
                     await saga.call("again", new, each)
