@@ -12,6 +12,7 @@ from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ledger.factory import dialect_of, upgrade
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import Ledger, LedgerUnavailableError, LetterFilter, ParticipantRow
+from amends_coordinator.ports.ledger.deployments import Deployment
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
 from tests.support.forwarder import forwarder
@@ -164,6 +165,9 @@ CALLS = {
     "put_definition": lambda ledger: ledger.put_definition(DEFINITION),
     "put_audit": lambda ledger: ledger.put_audit(entry("old", 5)),
     "put_participant": lambda ledger: ledger.put_participant(PARTICIPANT, None),
+    "put_deployment": lambda ledger: ledger.put_deployment(Deployment("stock", after(1), "v1", b"")),
+    "deployments": lambda ledger: ledger.deployments({}),
+    "count_progress": lambda ledger: ledger.count_progress([after(1)]),
     "remove_instance": lambda ledger: ledger.remove_instance("stock", "gone"),
     "remove_participant": lambda ledger: ledger.remove_participant("gone"),
     "claim": lambda ledger: ledger.claim(now=after(0), limit=1, held=frozenset()),
