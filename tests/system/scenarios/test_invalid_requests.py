@@ -119,7 +119,7 @@ def broken_definition(count: int, text: str) -> saga_definition_pb2.SagaDefiniti
 @pytest.mark.slow
 async def test_violations_are_truncated_to_fit_the_trailers(served: InProcessCoordinator) -> None:
     """The gRPC header limit is 8 KiB, so the rest are only counted."""
-    for count, text in ((60, "No"), (60, NASTY), (500, "x" * 1_000), (1, "語" * 20_000)):
+    for count, text in ((60, "No"), (60, NASTY), (64, "x" * 8_000), (1, "語" * 20_000)):
         request = pb.RegisterSagaDefinitionRequest(definition=broken_definition(count, text))
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await served.sagas.RegisterSagaDefinition(request)
