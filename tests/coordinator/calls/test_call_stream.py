@@ -71,7 +71,8 @@ async def streaming(frames, *, limit=1 << 20, **options):
         yield call, handler, server
 
 
-async def test_concurrent_calls_share_frames_and_finish_in_any_order(frames):
+async def test_concurrent_calls_share_frames_and_finish_in_any_order(frames, monkeypatch):
+    monkeypatch.setattr("amends_coordinator.calls.backpressure.FREE_CALLS", 1_000)  # the ramp would split the frames
     async with streaming(frames) as (call, handler, _):
         held = asyncio.create_task(call(**sku("hold")))
         names = [f"sku-{number}" for number in range(299)]
