@@ -233,10 +233,11 @@ async def test_a_connection_under_row_level_security_is_kept(shop):
 
     def view(order):
         shop.sql("SET ROLE pg_read_all_data")  # a superuser bypasses the policy
-        connection = connections[shop.alias]
-        connection.settings_dict["OPTIONS"]["assume_role"] = "pg_read_all_data"
         shop.sql(f"SET app.tenant = {order.number}")
         shop.fill_pool()
+        # Only now, because the pool would apply this option to a connection that it is still opening.
+        connection = connections[shop.alias]
+        connection.settings_dict["OPTIONS"]["assume_role"] = "pg_read_all_data"
         with suppress(UnsupportedRuntimeError):
             shop.run(order)
         return connection.connection is not None, shop.sql("SELECT tenant FROM invoice")
