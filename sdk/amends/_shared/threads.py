@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import os
 import threading
-import weakref
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import suppress
@@ -56,7 +55,10 @@ class ThreadPool(ThreadPoolExecutor):
         self._idle, self._lock = threading.Semaphore(0), threading.Lock()
         self._closed = False
         self._workers: list[threading.Thread] = []
-        weakref.finalize(self, self._jobs.put, None).atexit = False  # The threads of an unreferenced pool end.
+
+    def __del__(self) -> None:
+        """End the threads of an unreferenced pool. `weakref.finalize` can fail if this happens during the exit."""
+        self._jobs.put(None)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()

@@ -9,6 +9,7 @@ import threading
 
 import pytest
 
+from amends._shared.threads import ThreadPool
 from amends.participant._dispatch.concurrency import HandlerThreads, run_sync, wait_uninterrupted
 
 pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
@@ -61,6 +62,12 @@ async def test_run_sync_raises_if_coroutine_suspends() -> None:
 
     with pytest.raises(RuntimeError, match="there is no event loop"):
         run_sync(waits())
+
+
+def test_threads_of_an_unreferenced_pool_end() -> None:
+    worker = ThreadPool(1, "unreferenced").submit(threading.current_thread).result(BOUND_S)
+    worker.join(BOUND_S)
+    assert not worker.is_alive()
 
 
 EXITING = """
