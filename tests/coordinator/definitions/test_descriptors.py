@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.errors import DescriptorError, Violation
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
-from amends_coordinator.definitions.protobuf.descriptors import file_digest, services_of
+from amends_coordinator.definitions.protobuf.descriptors import file_digest, is_readable, services_of
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition
@@ -106,3 +106,9 @@ def test_invalid_utf8_is_rejected() -> None:
         assert Violation("descriptors.file[0]", "the file contains invalid UTF-8; regenerate it with protoc") in (
             caught.value.faults
         )
+
+
+def test_text_check_caches_one_result_per_file() -> None:
+    is_readable.cache_clear()
+    assert is_readable(money("units", "nanos").file[0])
+    assert len(is_readable.cache or ()) == 1

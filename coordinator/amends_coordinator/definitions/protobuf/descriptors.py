@@ -50,13 +50,18 @@ def _content_key(file: FileDescriptorProto) -> bytes:
 
 # Nearly every definition and client step carries descriptor.proto, which takes milliseconds to walk.
 @cached(LRUCache[bytes, bool](maxsize=1_024), key=_content_key, lock=Lock())
-def is_readable(message: Message) -> bool:
+def is_readable(file: FileDescriptorProto) -> bool:
     """Return whether all strings are valid UTF-8. Descriptors are proto2, where invalid text parses as `bytes`."""
+    return _has_valid_text(file)
+
+
+def _has_valid_text(message: Message) -> bool:
+    """Walk without the cache, because the nested messages of one large file would evict every other file."""
     for field, value in message.ListFields():
         values = value if is_repeated(field) else (value,)
         if field.type == FieldDescriptor.TYPE_STRING and not all(isinstance(text, str) for text in values):
             return False
-        if field.type == FieldDescriptor.TYPE_MESSAGE and not all(is_readable(inner) for inner in values):
+        if field.type == FieldDescriptor.TYPE_MESSAGE and not all(_has_valid_text(inner) for inner in values):
             return False
     return True
 
