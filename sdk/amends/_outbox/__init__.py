@@ -1,0 +1,1 @@
+"""The old import path of `Event`, for pickles only. The outbox is in `amends._storage.outbox`."""
