@@ -132,6 +132,43 @@ async def test_findings_count_the_sagas_that_may_still_make_a_call(url, caplog):
             await eventually(lambda: line in caplog.text, what="the start is warned")
 
 
+CHECKED = "\n    @field_validator({!r})\n    @classmethod\n    def check(cls, value): return value.lower()"
+SIZE = "size: int = Field(2, gt=0, le=10); tags: list[str] = Field([], max_length=3)"
+NOTE = "; note: str = Field('', max_length=9)"
+
+
+@pytest.mark.parametrize(
+    ("line", "edits"),
+    [
+        (
+            SIZE,
+            {
+                SIZE.replace("le=10", "le=100"): "",
+                SIZE.replace("gt=0", "ge=0"): "",
+                SIZE.replace("max_length=3", "max_length=4"): "",
+                SIZE + NOTE + CHECKED.format("note"): "",
+                SIZE.replace("le=10", "lt=10"): "Line.size",
+                SIZE.replace("gt=0", "gt=0, multiple_of=2"): "Line.size",
+                SIZE.replace("max_length=3", "max_length=2"): "Line.tags",
+            },
+        ),
+        (
+            SIZE + CHECKED.format("sku"),
+            {SIZE + NOTE + CHECKED.format("sku"): "", SIZE.replace("le=10", "le=100") + CHECKED.format("sku"): "Line"},
+        ),
+    ],
+    ids=["constraints", "validator"],
+)
+async def test_only_a_rule_that_may_refuse_a_stored_value_is_reported(line, edits):
+    old = version(**ORIGINAL | {"line": line}, is_model=True).module
+    async with coordinator("memory:") as address, SagaClient(address) as client:
+        async with serving(address, old):
+            await start_and_charge(client, old.saga, old.Order())
+        for edited, field in edits.items():
+            expected = {f"order ship {field} 1"} if field else set()
+            assert await findings(address, old, line=edited, is_model=True) == expected, edited
+
+
 async def test_check_asks_for_an_unclear_participant_and_refuses_a_mistyped_one():
     old, unrelated = version(**ORIGINAL).module, version().module
     async with coordinator("memory:") as address, SagaClient(address) as client:

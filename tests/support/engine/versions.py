@@ -15,10 +15,10 @@ _SOURCE = """
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Literal
+from pydantic import BaseModel, Field, field_validator
 from amends import Saga, Service
 
-@dataclass
-class Line:
+{line_header}
     sku: str = ""
     {line}
 
@@ -78,9 +78,11 @@ class Version:
         )
 
 
-def version(order="", *, line="", receipt="pass", step="charge", sku='"a"', more=""):
-    """Return the application with further lines in its classes."""
+def version(order="", *, line="", receipt="pass", step="charge", sku='"a"', more="", is_model=False):
+    """Return the application with further lines in its classes. With `is_model`, `Line` is a Pydantic model."""
+    header = "class Line(BaseModel):" if is_model else "@dataclass\nclass Line:"
+    source = _SOURCE.format(order=order, line_header=header, line=line, receipt=receipt, step=step, sku=sku, more=more)
     module = ModuleType(f"versions.v{next(_numbers):04}")
     sys.modules[module.__name__] = module
-    exec(_SOURCE.format(order=order, line=line, receipt=receipt, step=step, sku=sku, more=more), vars(module))  # noqa: S102 - test code
+    exec(source, vars(module))  # noqa: S102 - test code
     return Version(module)

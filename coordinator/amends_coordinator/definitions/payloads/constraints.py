@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import operator
 from datetime import UTC, date
 from decimal import Decimal
 from functools import lru_cache
@@ -18,7 +19,7 @@ from amends._shared.payloads.rules import FORMATS, parsed
 from amends.v1.annotations_pb2 import PayloadValue
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from amends.v1.annotations_pb2 import PayloadField
 
@@ -34,6 +35,15 @@ _TYPE_SCHEMAS = {
     FieldDescriptor.TYPE_DOUBLE: "float",
 }
 _NUMBERS = ("gt", "ge", "lt", "le", "multiple_of")
+_IMPLIED_BY: Mapping[str, Mapping[str, Callable[[Any, Any], bool]]] = {
+    "ge": {"ge": operator.ge, "gt": operator.ge},
+    "gt": {"ge": operator.gt, "gt": operator.ge},
+    "le": {"le": operator.le, "lt": operator.le},
+    "lt": {"le": operator.lt, "lt": operator.le},
+    "min_length": {"min_length": operator.ge},
+    "max_length": {"max_length": operator.le},
+}
+"""For each bound, the older bounds that can imply it, and how their limit must compare with its own."""
 
 
 def checked_value(value: Any, field: FieldDescriptor, rule: PayloadValue, *, constrained: bool = True) -> Any:
@@ -63,6 +73,33 @@ def check_item_count(count: int, rule: PayloadField) -> None:
         raise ValueError(f"expected at least {rule.min_item_count} items, got {count}")
     if rule.HasField("max_item_count") and count > rule.max_item_count:
         raise ValueError(f"expected at most {rule.max_item_count} items, got {count}")
+
+
+def is_stricter(new: PayloadField, old: PayloadField) -> bool:
+    """Return whether a field's new constraints may refuse or change a value that the old ones accepted."""
+    has_lower_maximum = new.HasField("max_item_count") and not (
+        old.HasField("max_item_count") and old.max_item_count <= new.max_item_count
+    )
+    if has_lower_maximum or new.min_item_count > old.min_item_count or (new.value.choices and not old.value.choices):
+        return True
+    try:
+        return not (_implies(old.value, new.value) and _implies(old.key, new.key))
+    except (AttributeError, TypeError, ValueError, ArithmeticError):  # a hand-written descriptor
+        return True
+
+
+def _implies(old: PayloadValue, new: PayloadValue) -> bool:
+    """Return whether each new constraint equals an old one, or is a wider bound."""
+    before, after = (json.loads(each.constraints or "{}") for each in (old, new))
+    parse = date.fromisoformat if new.format == PayloadValue.FORMAT_DATE else Decimal
+    return all(
+        before.get(name) == limit
+        or any(
+            other in before and holds(parse(str(before[other])), parse(str(limit)))
+            for other, holds in _IMPLIED_BY.get(name, {}).items()
+        )
+        for name, limit in after.items()
+    )
 
 
 def _check_message(value: Any, type_name: str, rule: PayloadValue) -> None:

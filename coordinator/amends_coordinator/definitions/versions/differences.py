@@ -143,7 +143,7 @@ def request_differences(written: Descriptor, code: Code, method: str, *, is_acti
         for field in pair.written.fields if class_rules(pair.written) else ():
             yield from _field_differences((*pair.written_path, field), pair.read, code)
         for field in pair.read.fields if payload_form(pair.read) != UNION else ():
-            if field.number not in pair.written.fields_by_number and _rule(field).default_kind in no_default:
+            if field.number not in pair.written.fields_by_number and rule_of(field).default_kind in no_default:
                 yield Difference(Kind.REQUIRED, (*pair.read_path, field))
 
 
@@ -162,7 +162,7 @@ def response_difference(path: Path, code: Code, method: str, *, accepts_default:
         if (own := returned.fields_by_number.get(field.number)) is None:
             is_subset = all(each.number in expected.fields_by_number for each in returned.fields)
             is_accepted = accepts_default or field.name in code.declared(returned).removed_fields
-            falls_back = is_subset and is_accepted and _rule(field).default_kind in _CONSTANT_DEFAULTS
+            falls_back = is_subset and is_accepted and rule_of(field).default_kind in _CONSTANT_DEFAULTS
             is_harmless = falls_back or payload_form(expected) == UNION
             return None if is_harmless else Difference(Kind.NOT_RETURNED, path[:depth])
         returned = value_field(own).message_type
@@ -172,7 +172,7 @@ def response_difference(path: Path, code: Code, method: str, *, accepts_default:
 def _field_differences(path: Path, read: Descriptor, code: Code) -> Iterator[Difference]:
     field = path[-1]
     if (own := read.fields_by_number.get(field.number)) is not None:
-        theirs, ours = _rule(field), _rule(own)
+        theirs, ours = rule_of(field), rule_of(own)
         if theirs.nullable and not ours.nullable:
             yield Difference(Kind.NOT_NULLABLE, path)
         for kind, sent, accepted in ((Kind.VALUES, theirs.value, ours.value), (Kind.KEYS, theirs.key, ours.key)):
@@ -186,9 +186,10 @@ def _field_differences(path: Path, read: Descriptor, code: Code) -> Iterator[Dif
         yield Difference(Kind.REMOVED if field.name in code.declared(read).removed_fields else Kind.UNKNOWN, path)
 
 
-def _rule(field: FieldDescriptor) -> PayloadField:
+def rule_of(field: FieldDescriptor) -> PayloadField:
+    """Return the rule of a field, which is empty if it declares none."""
     return field_rule(field) or PayloadField()
 
 
 def _absence(holder: Any, field: FieldDescriptor) -> Absence | None:
-    return None if has_value(holder, field) else absence(field, _rule(field), marks_of(holder))
+    return None if has_value(holder, field) else absence(field, rule_of(field), marks_of(holder))

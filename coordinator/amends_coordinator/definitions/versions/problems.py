@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends._shared.payloads.marks import attach
-from amends._shared.payloads.rules import field_rule
-from amends.v1 import annotations_pb2, code_changes_pb2
+from amends.v1 import code_changes_pb2
+from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding
+from amends_coordinator.definitions.payloads.constraints import is_stricter
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.versions.differences import (
     MISSING_METHOD,
@@ -17,12 +18,13 @@ from amends_coordinator.definitions.versions.differences import (
     class_pairs,
     request_differences,
     response_difference,
+    rule_of,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
-    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+    from google.protobuf.descriptor import Descriptor
 
     from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -31,8 +33,8 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.versions.remaining_calls import RemainingCall
 
 _CHANGED_VALIDATORS = (
-    "has changed the validators of {name}, which may refuse a stored value (if they mean the same, declare or keep "
-    "__amends_version__ = {version})"
+    "has changed the validators or constraints of {name}, so its validators run again and may refuse a stored value "
+    "(if they mean the same, declare or keep __amends_version__ = {version})"
 )
 
 
@@ -109,11 +111,15 @@ def _source(difference: Difference, request: pb.MessageTemplate) -> str:
 
 
 def _validator_problems(pair: ClassPair, first: Code | None, code: Code) -> Iterator[Problem]:
-    for field in pair.read.fields:
-        theirs = pair.written.fields_by_number.get(field.number)
-        if theirs is not None and any(
-            own and own != old for own, old in zip(_checks(field), _checks(theirs), strict=True)
-        ):
+    before, after = ({each.number: rule_of(each) for each in kind.fields} for kind in (pair.written, pair.read))
+    kept = [each for each in pair.read.fields if each.number in before]
+    for field in kept:
+        own, theirs = after[field.number], before[field.number]
+        has_new_validator = (own.validator and not theirs.validator) or own.validator_type not in (
+            "",
+            theirs.validator_type,
+        )
+        if has_new_validator or is_stricter(own, theirs):
             name = f"{pair.read.name}.{field.name}"
             yield Problem(name, f"has a new constraint or validator for the field {name}, which may refuse its value")
             return
@@ -122,13 +128,18 @@ def _validator_problems(pair: ClassPair, first: Code | None, code: Code) -> Iter
     # Version 1 also stands for the class before it declared a version.
     is_same_version = max(old, 1) == max(new, 1)
     is_same_code = first is None or first.declared(pair.written).validator_digest in (0, digest)
-    has_validators = any(_checks(field)[0] for field in pair.read.fields)
-    if has_validators and not (is_same_version and (old or new or is_same_code)):
+    is_unchanged = is_same_code and _has_same_rules(before, after)
+    has_validators = any(after[each.number].validator for each in kept)
+    if has_validators and not (is_same_version and (old or new or is_unchanged)):
         yield Problem(pair.read.name, _CHANGED_VALIDATORS.format(name=pair.read.name, version=max(old, 1)))
 
 
-def _checks(field: FieldDescriptor) -> tuple[object, ...]:
-    """Return whether a field has a validator, and then its constraints."""
-    rule = field_rule(field) or annotations_pb2.PayloadField()
-    limits = rule.value.constraints, rule.key.constraints, rule.min_item_count, rule.max_item_count
-    return bool(rule.validator), rule.validator_type, *limits, bool(rule.value.choices)
+def _has_same_rules(before: Mapping[int, PayloadField], after: Mapping[int, PayloadField]) -> bool:
+    """Return whether a participant would skip unchanged validators, as `Codec.has_same_validators` decides it."""
+
+    def digested(rule: PayloadField) -> tuple[object, ...]:
+        return rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, rule.validator
+
+    return all(
+        digested(rule) == digested(after.get(number, PayloadField())) for number, rule in before.items()
+    ) and not any(rule.validator for number, rule in after.items() if number not in before)

@@ -19,7 +19,7 @@ from amends._definition.payloads.classes import CHANGES, CHECKS, Declared, Paylo
 from amends._definition.payloads.distributions import installed_with, is_own_class, package_of
 from amends._definition.payloads.value_types import attributes_in, attributes_text
 from amends._inference.code_analysis import digest_of
-from amends._shared.payloads.marks import add_marks, has_undeclared_field, marks_of
+from amends._shared.payloads.marks import add_marks, has_undeclared_field, marks_of, sent_fields
 from amends._shared.payloads.rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence, holds_marked
 from amends.errors import UnreadablePayloadError, WrongMessageError
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
@@ -182,40 +182,54 @@ class Codec:
         for each in self.fields.values():
             if each.rule.validator:
                 (marks.changed_fields if each.rule.validator == CHANGES else marks.checked_fields).append(each.number)
-        marks.validator_digest = self._digest(self._code_digest(), marks)
+        marks.validator_digest = self._digest(self._own_code_digest, marks)
         return marks
 
-    @property
+    @cached_property
     def validator_digest(self) -> int:
-        return self._validated_marks.validator_digest
+        """A digest of the validators' code alone, or 0 for a class that validates nothing."""
+        if not self._validated_marks.validated:
+            return 0
+        return int.from_bytes(hashlib.sha256(self._own_code_digest).digest()[:4])
+
+    @cached_property
+    def _own_code_digest(self) -> bytes:
+        return self._code_digest()
 
     def _code_digest(self, packages: Collection[str] = ()) -> bytes:
         functions = (*self.kind.hooks, *(each for declared in self.kind.fields for each in declared.functions))
         return b"".join(sorted({digest_of(each, self.kind.cls, packages) for each in functions}))
 
-    def _digest(self, code: bytes, marks: PayloadMarks) -> int:
+    def _digest(self, code: bytes, marks: PayloadMarks, added: Collection[str] = ()) -> int:
         """Digest the validators' code, the constraints, and what `marks` say that the validators do to each field."""
         digest = hashlib.sha256(code)
         effects = dict.fromkeys(marks.checked_fields, CHECKS) | dict.fromkeys(marks.changed_fields, CHANGES)
         for name, each in self.fields.items():
             rule, effect = each.rule, effects.get(self._numbers[name], 0)
             limits = (rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, effect)
-            digest.update(repr((name, limits)).encode() if any(limits) else b"")
+            digest.update(repr((name, limits)).encode() if any(limits) and name not in added else b"")
         return int.from_bytes(digest.digest()[:4])
 
     @cached_property
     def _repackaged_digests(self) -> set[bytes]:
         """The code's digests in other installations. Only in a checkout do they cover helpers in other packages."""
         installed, checkout = {package_of(self.kind.cls)}, installed_with(self.kind.cls)
-        return {self._code_digest(installed), self._code_digest(checkout)} - {self._code_digest()}
+        return {self._code_digest(installed), self._code_digest(checkout)} - {self._own_code_digest}
 
-    def has_same_validators(self, marks: PayloadMarks) -> bool:
-        """Whether the sender's class had the validators and constraints of this one, however it was installed."""
+    def has_same_validators(self, message: Message, marks: PayloadMarks) -> bool:
+        """Whether the sender's class had the validators and constraints of this one, however it was installed.
+
+        The constraints of a field that the sender lacked do not count, because that field gets its default.
+        """
         if max(marks.validator_version, 1) != max(self.kind.version, 1):
             return False
-        return marks.validator_digest == self._validated_marks.validator_digest or any(
-            marks.validator_digest == self._digest(code, marks) for code in self._repackaged_digests
-        )
+        if marks.validator_digest == self._validated_marks.validator_digest:
+            return True
+        sent = sent_fields(message)
+        absent = (name for name, number in self._numbers.items() if number not in sent)
+        added = [name for name in absent if not self.fields[name].rule.validator]
+        codes = (*self._repackaged_digests, *([self._own_code_digest] if added else []))
+        return any(marks.validator_digest == self._digest(code, marks, added) for code in codes)
 
     def has_same_version(self, marks: PayloadMarks) -> bool:
         """Whether `__amends_version__` says that the sender's validators stand for this class's.
@@ -323,10 +337,10 @@ class Codec:
         if marks is not None and is_validated and not marks.sets_attributes:
             kept = {name: value for name, value in dropped.items() if not self.fields[name].has_valid_default()}
             attributes = attributes_in(marks.attributes)
-            if reading is Reading.ACTION and not self.has_same_validators(marks):
+            if reading is Reading.ACTION and not self.has_same_validators(message, marks):
                 apply = self._apply_added_rules if self.has_same_version(marks) else self._apply_own_rules
                 attributes = apply(message, marks, values) | attributes
-            elif self.kind.form == DATACLASS and not self.has_same_validators(marks):
+            elif self.kind.form == DATACLASS and not self.has_same_validators(message, marks):
                 with suppress(UnreadablePayloadError):  # Only the attributes that a newer class sets are wanted.
                     attributes = self._apply_own_rules(message, marks, dict(values)) | attributes
             return self._restore(kept | values, given, attributes)

@@ -279,6 +279,22 @@ def test_constraints_and_validators_of_other_fields_apply_within_a_version():
             read_as(Strict, Lenient(number="ORD-7", **{name: value}))
 
 
+def test_the_constraints_of_an_added_field_do_not_run_the_validators_again():
+    def strip(cls, number):
+        if not number.startswith("ORD-"):
+            raise ValueError("expected the prefix ORD-")
+        return number.removeprefix("ORD-")
+
+    def model(**added):
+        validators = {"strip": field_validator("number")(strip)}
+        return create_model(f"Model{next(numbers)}", __validators__=validators, number=(str, ...), **added)
+
+    new = model(note=(str, Field("none", max_length=5)))
+    assert read_as(new, model()(number="ORD-7")) == new(number="ORD-7")
+    with pytest.raises(errors.UnreadablePayloadError, match="at most 5"):
+        read_as(new, model(note=(str, ""))(number="ORD-7", note="too long"))
+
+
 def test_a_version_does_not_excuse_a_sender_without_validators():
     plain = create_model("Plain", number=(str, ...), amount=(int, ...))
     with pytest.raises(errors.UnreadablePayloadError, match="too much"):

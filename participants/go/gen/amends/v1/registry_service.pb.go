@@ -494,7 +494,7 @@ type PayloadClass struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The names in `__amends_removed__`: former fields whose values the class may drop.
 	RemovedFields []string `protobuf:"bytes,1,rep,name=removed_fields,json=removedFields,proto3" json:"removed_fields,omitempty"`
-	// A digest of its validators and constraints. 0: it has none.
+	// A digest of its validators' code. 0: it validates nothing.
 	ValidatorDigest uint32 `protobuf:"fixed32,2,opt,name=validator_digest,json=validatorDigest,proto3" json:"validator_digest,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
