@@ -14,6 +14,24 @@ from typing import TYPE_CHECKING, NamedTuple, NewType, Protocol, TypeVar, cast
 from google.protobuf import descriptor_pool, message_factory
 
 from amends._shared import headers
+from amends._shared.headers import (
+    ACTION_KEY,
+    ACTION_KEY_UUID,
+    ACTION_TARGET,
+    ATTEMPT,
+    CONDITIONAL,
+    DIRECTION,
+    IF_UNRECORDED,
+    KEY,
+    KEY_UUID,
+    KIND,
+    LEDGER,
+    REJECTED_CODES,
+    REJECTED_IF,
+    SAGA_ID,
+    STEP,
+    STEP_TIME,
+)
 from amends.participant._wire import cut_utf8
 from amends.participant.errors import REFUSAL_CODES, NotInStep
 
@@ -33,16 +51,8 @@ IdempotencyKey = NewType("IdempotencyKey", str)
 
 Member = TypeVar("Member", bound=StrEnum)
 
-REQUIRED_HEADERS = (
-    headers.SAGA_ID,
-    headers.KEY,
-    headers.KEY_UUID,
-    headers.LEDGER,
-    headers.STEP,
-    headers.KIND,
-    headers.DIRECTION,
-    headers.ATTEMPT,
-)
+POLL_UNTIL, REPLAY = headers.POLL_UNTIL, headers.REPLAY  # Released programs import every header name from here.
+REQUIRED_HEADERS = (SAGA_ID, KEY, KEY_UUID, LEDGER, STEP, KIND, DIRECTION, ATTEMPT)
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_DEADLINE_S = 7 * 24 * 3600.0
 """A longer deadline means none: gRPC's sync server reports a missing deadline as billions of years."""
@@ -73,9 +83,7 @@ class ActionTarget(StrEnum):
 
 
 _KINDS: Mapping[str, StepKind] = {kind.value: kind for kind in StepKind}
-_DIRECTIONS: Mapping[str, Direction] = {each.value: each for each in Direction} | {
-    headers.CONDITIONAL: Direction.COMPENSATION
-}
+_DIRECTIONS: Mapping[str, Direction] = {each.value: each for each in Direction} | {CONDITIONAL: Direction.COMPENSATION}
 _TARGETS: Mapping[str, ActionTarget] = {target.value: target for target in ActionTarget}
 
 
@@ -198,22 +206,22 @@ class StepContext:
                 raise KeyError(name)
         texts = cast("Mapping[str, str]", said)
         self._metadata, self.remaining, self.state = said, remaining, CallState()
-        self._attempt = int(texts[headers.ATTEMPT])
+        self._attempt = int(texts[ATTEMPT])
         if self._attempt < 1:
-            raise ValueError(f"{headers.ATTEMPT} must be at least 1, got {self._attempt}")
-        self._kind = _member(_KINDS, texts[headers.KIND])
-        self._direction = _member(_DIRECTIONS, texts[headers.DIRECTION])
-        target, step_time = _header(said, headers.ACTION_TARGET), _header(said, headers.STEP_TIME)
+            raise ValueError(f"{ATTEMPT} must be at least 1, got {self._attempt}")
+        self._kind = _member(_KINDS, texts[KIND])
+        self._direction = _member(_DIRECTIONS, texts[DIRECTION])
+        target, step_time = _header(said, ACTION_TARGET), _header(said, STEP_TIME)
         self._target = _member(_TARGETS, target) if target else None
         if self._direction is Direction.COMPENSATION:
-            if headers.IF_UNRECORDED in said:  # The target may then be "other", so that an older barrier skips nothing
+            if IF_UNRECORDED in said:  # The target may then be "other", so that an older barrier skips nothing
                 self._target = ActionTarget.SAME
-            if texts[headers.DIRECTION].lower() == headers.CONDITIONAL and headers.REJECTED_IF not in said:
-                raise KeyError(headers.REJECTED_IF)
+            if texts[DIRECTION].lower() == CONDITIONAL and REJECTED_IF not in said:
+                raise KeyError(REJECTED_IF)
         self._step_time = datetime.fromisoformat(step_time) if step_time else None
-        self.ledger_key = _key_id((texts[headers.LEDGER], texts[headers.KEY]))
-        action_key = _header(said, headers.ACTION_KEY)
-        self.ledger_key_of_action = _key_id((texts[headers.LEDGER], action_key)) if action_key else None
+        self.ledger_key = _key_id((texts[LEDGER], texts[KEY]))
+        action_key = _header(said, ACTION_KEY)
+        self.ledger_key_of_action = _key_id((texts[LEDGER], action_key)) if action_key else None
 
     @property
     def attempt(self) -> int:
@@ -243,38 +251,38 @@ class StepContext:
     @property
     def saga_id(self) -> SagaId:
         """The saga's id."""
-        return SagaId(_header(self._metadata, headers.SAGA_ID))
+        return SagaId(_header(self._metadata, SAGA_ID))
 
     @property
     def step(self) -> StepName:
         """The step's name."""
-        return StepName(_header(self._metadata, headers.STEP))
+        return StepName(_header(self._metadata, STEP))
 
     @property
     def key(self) -> IdempotencyKey:
         """The idempotency key. It is the same for every attempt, so do its work only once."""
-        return IdempotencyKey(_header(self._metadata, headers.KEY))
+        return IdempotencyKey(_header(self._metadata, KEY))
 
     @property
     def key_uuid(self) -> str:
         """A UUIDv5 of the ledger name and the key, for providers that require a UUID."""
-        return _header(self._metadata, headers.KEY_UUID)
+        return _header(self._metadata, KEY_UUID)
 
     @property
     def ledger(self) -> str:
         """The name of the coordinator's ledger; keys are unique within it."""
-        return _header(self._metadata, headers.LEDGER)
+        return _header(self._metadata, LEDGER)
 
     @property
     def action_key(self) -> IdempotencyKey | None:
         """For a compensation or lookup, the action's idempotency key. Otherwise None."""
-        key = _header(self._metadata, headers.ACTION_KEY)
+        key = _header(self._metadata, ACTION_KEY)
         return IdempotencyKey(key) if key else None
 
     @property
     def action_key_uuid(self) -> str | None:
         """`action_key` as a UUID."""
-        return _header(self._metadata, headers.ACTION_KEY_UUID) or None
+        return _header(self._metadata, ACTION_KEY_UUID) or None
 
     @property
     def traceparent(self) -> str | None:
@@ -328,7 +336,7 @@ class StepContext:
         step = step_of(by_key(pairs), time_remaining=time_remaining)
         if step is None:
             raise NotInStep(
-                f"this call is not a step of a saga: it carries no {headers.KEY} with {headers.SAGA_ID}; "
+                f"this call is not a step of a saga: it carries no {KEY} with {SAGA_ID}; "
                 "only calls made by a coordinator do"
             )
         return step
@@ -370,7 +378,7 @@ class StepContext:
 
 def is_rejection(step: StepContext, code: grpc.StatusCode) -> bool:
     """Return whether the coordinator counts a status code of this call as a rejection."""
-    listed = step.header(headers.REJECTED_CODES)
+    listed = step.header(REJECTED_CODES)
     return code in REFUSAL_CODES if listed is None else code.name in listed.split(",")
 
 
@@ -382,7 +390,7 @@ def by_key(metadata: Iterable[tuple[str, str | bytes]]) -> dict[str, str | bytes
 def step_of(metadata: Mapping[str, str | bytes], *, time_remaining: Callable[[], float | None]) -> StepContext | None:
     """Parse a step, or return None for an ordinary call. Raises `NotInStep` if the metadata is malformed."""
     # If only the key is missing, a proxy stripped it. That call must fail rather than run without deduplication.
-    if headers.SAGA_ID not in metadata or (headers.KEY not in metadata and headers.ATTEMPT not in metadata):
+    if SAGA_ID not in metadata or (KEY not in metadata and ATTEMPT not in metadata):
         return None
     try:
         return StepContext(metadata, time_remaining)

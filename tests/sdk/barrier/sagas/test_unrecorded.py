@@ -64,9 +64,8 @@ def test_barrier_added_later_runs_the_undo_once(bank, guard, lost):
 @pytest.mark.parametrize("lost", [[], ["compensation 1"]])
 def test_older_barrier_added_later_runs_the_undo_once(bank, guard, lost, monkeypatch):
     """A released barrier does not read `amends-if-unrecorded`, and nothing tells the coordinator that it is there."""
-    older_headers = SimpleNamespace(**vars(headers) | {"IF_UNRECORDED": "unread"})
-    for module in (context, terms):
-        monkeypatch.setattr(module, "headers", older_headers)
+    monkeypatch.setattr(terms, "headers", SimpleNamespace(**vars(headers) | {"IF_UNRECORDED": "unread"}))
+    monkeypatch.setattr(context, "IF_UNRECORDED", "unread")
 
     def send_to_deployment(*arguments, **options):
         return send(*arguments, **options | {"instances": (bank.guard,)})
