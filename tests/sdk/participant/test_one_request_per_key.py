@@ -90,7 +90,8 @@ async def test_duplicate_waits_for_cancelled_handler_to_finish() -> None:
         goes_on.set()
         assert (await copy).code is OK
     assert too_late.code in {ABORTED, grpc.StatusCode.DEADLINE_EXCEEDED}
-    assert events == ["the first ends", "the copy begins"]
+    # The server's deadline passes a little after the client's, so the third call may still run.
+    assert events[:2] == ["the first ends", "the copy begins"]
 
 
 async def test_a_request_that_does_not_parse_does_not_run() -> None:
