@@ -69,6 +69,8 @@ class Service:
             them no timeout or budget. Default: unlimited.
         rate: The most calls of its functions that start per second in one process, evenly spaced. Default: unlimited.
         aliases: Former full names. The service is also served under them, for the sagas that started before a rename.
+        ignore_database_writes: The service promises that its steps commit no Django or SQLAlchemy write before a `send`
+            that must be undone, so they are not watched.
     """
 
     def __init__(
@@ -81,11 +83,16 @@ class Service:
         concurrency: int | None = None,
         rate: float | None = None,
         aliases: Collection[str] = (),
+        ignore_database_writes: bool = False,
     ) -> None:
         if not re.fullmatch(_SERVICE_NAME, str(name), re.ASCII):
             raise DefinitionError(f'invalid service name {name!r}: write "package.Service", such as "travel.Hotels"')
         check_type(f"{name}: guarantee", guarantee, Guarantee)
+        if type(ignore_database_writes) is not bool:
+            raise DefinitionError(f"{name}: ignore_database_writes must be a bool, got {ignore_database_writes!r}")
         self.name, self.guarantee = name, guarantee
+        self.ignore_database_writes = ignore_database_writes
+        self.barrier: object | None = None
         self.aliases = _checked_aliases(name, aliases, _SERVICE_NAME, example="travel.Hotels")
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
         self._limits = declared_limits(name, concurrency, rate)
