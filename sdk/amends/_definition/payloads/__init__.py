@@ -23,10 +23,20 @@ from google.protobuf.message import Message
 
 from amends._definition.payloads.codec import Reading
 from amends._definition.payloads.derive import codec_of, mark_removed
+from amends._definition.payloads.unfollowed import unfollowed_code
 from amends._shared.payloads.edits import mark_non_default
 from amends.errors import DefinitionError, WrongMessageError
 
-__all__ = ["Reading", "codec_of", "from_message", "mark_removed", "message_class", "to_message", "to_repeatable"]
+__all__ = [
+    "Reading",
+    "codec_of",
+    "from_message",
+    "mark_removed",
+    "message_class",
+    "to_message",
+    "to_repeatable",
+    "unfollowed_code",
+]
 
 T = TypeVar("T")
 
