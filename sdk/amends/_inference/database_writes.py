@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from amends._inference import started_work
+from amends._shared.sql_text import STATEMENT_START, WRITE, django_statement_text
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
@@ -32,10 +33,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-STATEMENT_START = r"(?:\s|\(|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)*"
-_CHANGES = r"INSERT\s+INTO|(?<!FOR\s)(?<!KEY\s)UPDATE\s|DELETE\s+FROM|MERGE\s+INTO"
-_VERBS = "INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CREATE|ALTER|DROP|CALL|DO|EXEC|EXECUTE"
-WRITE = re.compile(rf"{STATEMENT_START}(?:(?:{_VERBS})\b|WITH\b.*\b(?:{_CHANGES}))", re.IGNORECASE | re.DOTALL)
 _OF_BARRIER = re.compile(r"\s*(?:INSERT INTO|UPDATE|DELETE FROM) \S*amends_barrier")
 _READ = re.compile(r"\bFROM\s(?!\S*amends_barrier|\S*forgotten_before)", re.IGNORECASE)
 _COMMIT = re.compile(rf"{STATEMENT_START}(?:COMMIT|END)\b", re.IGNORECASE)
@@ -300,13 +297,6 @@ def _in_thread(recorders: tuple[DatabaseWrites, ...], refusal: BaseException | N
     finally:
         _recorders.reset(token)
         _handed_over.refusal = outer
-
-
-def django_statement_text(sql: Any, connection: BaseDatabaseWrapper) -> str:
-    """Return the text of a statement, which psycopg also takes as bytes or as a `sql.Composed`."""
-    if isinstance(sql, bytes):
-        return sql.decode(errors="replace")
-    return str(sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql)
 
 
 def _statement_starts(text: str) -> list[int]:

@@ -27,7 +27,10 @@ GRPC_PREFIX = "/grpc."
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServedMethod:
-    """A unary method named "package.Service/Method", with its handler and message classes."""
+    """A unary method named "package.Service/Method", with its handler and message classes.
+
+    `ignore_database_writes` is its service's promise that no write is committed before an HTTP request.
+    """
 
     name: str
     behaviour: Callable[[Any, Any], object]  # Any: each handler's own request and context
@@ -35,11 +38,14 @@ class ServedMethod:
     request: type[Message]
     response: type[Message]
     limits: tuple[Limit, ...] = ()
+    ignore_database_writes: bool = False
 
 
-def with_limits(behaviour: Callable[[Any, Any], Any], limits: tuple[Limit, ...]) -> Callable[[Any, Any], Any]:
-    """Attach limits to one of our own handlers. On an application's server, an interceptor sees nothing else."""
-    vars(behaviour)["amends_limits"] = limits
+def with_limits(
+    behaviour: Callable[[Any, Any], Any], limits: tuple[Limit, ...], *, ignore_database_writes: bool = False
+) -> Callable[[Any, Any], Any]:
+    """Attach options to one of our own handlers. On an application's server, an interceptor sees nothing else."""
+    vars(behaviour).update(amends_limits=limits, ignore_database_writes=ignore_database_writes)
     return behaviour
 
 
@@ -47,6 +53,7 @@ def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedM
     """Describe the method at "/package.Service/Method". Raises `KeyError` if no imported `_pb2` module defines it."""
     name = path.removeprefix("/")
     request, response = _messages(name)
+    servicer_or_function = getattr(behaviour, "__self__", behaviour)
     return ServedMethod(
         name=name,
         behaviour=behaviour,
@@ -54,6 +61,7 @@ def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedM
         request=request,
         response=response,
         limits=getattr(behaviour, "__dict__", {}).get("amends_limits", ()),
+        ignore_database_writes=getattr(servicer_or_function, "ignore_database_writes", False) is True,
     )
 
 
