@@ -23,6 +23,15 @@ Req = TypeVar("Req")
 Res = TypeVar("Res")
 
 
+@dataclass(slots=True)
+class _Declarations:
+    count: int = 0
+
+
+declarations = _Declarations()
+"""Counts the functions that services have declared. A definition that was built before the latest may be outdated."""
+
+
 @dataclass(frozen=True, slots=True)
 class Call(Generic[Req, Res]):
     """A method with a request template. Create one by calling a `Method`, and pass it to a step."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from google.protobuf import descriptor_pool, text_format
+from google.protobuf import descriptor_pool, message_factory, text_format
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
 from amends.errors import DefinitionError
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from google.protobuf.descriptor import FileDescriptor
+    from google.protobuf.message import Message
 
 _derived: set[str] = set()
 
@@ -45,6 +46,12 @@ def register(file: FileDescriptorProto, what: str) -> FileDescriptor:
         ) from error
     _derived.add(file.name)
     return pool.FindFileByName(file.name)
+
+
+def method_messages(name: str) -> tuple[type[Message], type[Message]]:
+    """Return the request and response classes of "package.Service/Method", or raise `KeyError`."""
+    method = descriptor_pool.Default().FindMethodByName(name.replace("/", "."))
+    return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
 
 
 def proto_sources(files: Iterable[FileDescriptorProto]) -> dict[str, str]:

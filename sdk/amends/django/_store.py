@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import Error, InterfaceError, OperationalError, connections
 
-from amends._inference.database_writes import STATEMENT_START, WRITE, django_statement_text
+from amends._shared.sql_text import STATEMENT_START, WRITE, django_statement_text
 from amends._storage.barrier.errors import (
     BarrierUseError,
     UndecidedError,

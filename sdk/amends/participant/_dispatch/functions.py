@@ -56,8 +56,9 @@ REMEMBERED_REQUESTS, REMEMBERED_BYTES = 256, 8 << 20
 
 def service_handler(service: Service) -> grpc.GenericRpcHandler:
     """Return a `Service`'s handler, to add to your own gRPC server. That server needs a step interceptor."""
+    ignores_writes = service.ignore_database_writes or service.barrier is not None
     behaviours = {
-        prefix + rpc: with_limits(behaviour, step.limits)
+        prefix + rpc: with_limits(behaviour, step.limits, ignore_database_writes=ignores_writes)
         for step in service.steps
         for prefix, behaviour in _behaviours(step)
         for rpc in step.rpcs
