@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnrecorded
 from amends_coordinator.core.model.plan import REJECTED_CODES, PollPlan
-from amends_coordinator.core.model.states import ACTION, Direction, IntentState, StepKind
+from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, IntentState, StepKind
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
@@ -41,7 +41,9 @@ def barrier_terms(step: StepPlan, intent: Intent, action: Intent, *, barrier_add
         return NO_TERMS if step.lookup is not None else _action_terms(step)._replace(replay_after=action.attempt)
     rejected_if = "" if action.state is IntentState.SUCCEEDED else step.action.rejected_if
     if not guards.is_known_to_have_happened(action):
-        return BarrierTerms(rejected_if=rejected_if, conditional=guards.may_have_declined(step))
+        limits_repeats = step.at_most_once or step.action.idempotency_window_us or step.guarantee is Guarantee.NONE
+        may_replay = not limits_repeats and step.action.rejection_in is None
+        return BarrierTerms(rejected_if=rejected_if, conditional=guards.may_have_declined(step), may_replay=may_replay)
     return BarrierTerms(
         rejected_if=rejected_if,
         if_unrecorded=IfUnrecorded.UNDO if guards.may_undo_unrecorded(step, intent) else IfUnrecorded.REFUSE,

@@ -25,6 +25,7 @@ class BarrierTerms(NamedTuple):
         if_unrecorded: Set on a compensation whose action is known to have happened.
         row_in_doubt: The action may have no row, so a barrier that ignores `if_unrecorded` must not look for one.
         row_instances: If not empty, the row is in doubt at any other set of instances, whose barrier may be newer.
+        may_replay: The participant may repeat the action of this compensation to find its response.
     """
 
     rejected_if: str = ""
@@ -35,6 +36,7 @@ class BarrierTerms(NamedTuple):
     if_unrecorded: IfUnrecorded | None = None
     row_in_doubt: bool = False
     row_instances: tuple[str, ...] = ()
+    may_replay: bool = False
 
     def doubts_row_at(self, instances: tuple[str, ...]) -> bool:
         """Whether the row is in doubt for a call that one of these instances receives."""
