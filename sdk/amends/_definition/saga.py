@@ -13,7 +13,7 @@ from amends._definition.conditions import data_source, response_condition
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
 from amends._definition.fan_out import check_fan_out, fan_out_form
-from amends._definition.methods import check_call
+from amends._definition.methods import check_call, declarations
 from amends._definition.options import Retry, check_duration, check_identifier, check_type
 from amends._definition.order import NewStep
 from amends._definition.payloads import message_class
@@ -55,7 +55,7 @@ class CompensationFailurePolicy(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _CachedDefinition:
-    changes: int
+    changes: tuple[int, int]
     content: bytes
     fingerprint: str
 
@@ -586,10 +586,11 @@ class Saga(Generic[In, Out]):
         return self._build().fingerprint
 
     def _build(self) -> _CachedDefinition:
-        # Building takes about 1 ms and every start needs the result, so cache it until the saga changes.
-        if self._built is None or self._built.changes != self._scope.changes:
+        # Building takes about 1 ms and every start needs the result, so cache it until the saga or a service changes.
+        changes = self._scope.changes, declarations.count
+        if self._built is None or self._built.changes != changes:
             content = build_definition(self._spec()).SerializeToString(deterministic=True)
-            self._built = _CachedDefinition(self._scope.changes, content, hashlib.sha256(content).hexdigest())
+            self._built = _CachedDefinition(changes, content, hashlib.sha256(content).hexdigest())
         return self._built
 
     def _spec(self) -> SagaSpec:
