@@ -60,18 +60,19 @@ class Gap(NamedTuple):
     place: str
 
 
-def complete(message: Message, place: str, *, sender: Sender = Sender.SDK) -> list[Gap]:
+def complete(message: Message, place: str, *, sender: Sender = Sender.SDK, constrained: bool = True) -> list[Gap]:
     """Fill in defaults, check every field and put each value in its stored form.
 
     Args:
         message: The payload, which is changed in place. Any message without a Python class stays as it is.
         place: The payload's name in errors.
         sender: Who sent it.
+        constrained: False leaves `Field` constraints to the payload's constructor, which orders them with validators.
 
     Raises:
         PayloadError: A field is missing or invalid.
     """
-    completion = _Completion(sender if marks_of(message) is None else Sender.PYTHON)
+    completion = _Completion(sender if marks_of(message) is None else Sender.PYTHON, constrained=constrained)
     if payload_form(message.DESCRIPTOR):  # type: ignore[arg-type]  # the stubs declare a union of two implementations
         completion.visit(message, (), place)
     return completion.gaps
@@ -101,8 +102,8 @@ def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, con
 
 
 class _Completion:
-    def __init__(self, sender: Sender) -> None:
-        self._sender = sender
+    def __init__(self, sender: Sender, *, constrained: bool) -> None:
+        self._sender, self._constrained = sender, constrained
         self.gaps: list[Gap] = []
 
     def visit(self, message: Any, path: Path, place: str) -> None:
@@ -123,7 +124,7 @@ class _Completion:
             is_validated = field.number in validated or (self._sender is Sender.SDK and rules.form == DATACLASS)
             if rule.validator and not is_validated and (rule.validates_default or not is_default):
                 self.gaps.append(Gap(Need.RUN_VALIDATOR, inner, at))
-            if is_repeated(field) and not is_default and field.number not in marks.null_fields:
+            if self._constrained and is_repeated(field) and not is_default and field.number not in marks.null_fields:
                 try:
                     check_item_count(len(getattr(message, field.name)), rule)
                 except ValueError as error:
@@ -134,7 +135,7 @@ class _Completion:
     def _check(
         self, message: Any, field: FieldDescriptor, rule: PayloadField, path: Path, place: str, *, is_default: bool
     ) -> None:
-        check_field(message, path, rule, place, constrained=not is_default)
+        check_field(message, path, rule, place, constrained=self._constrained and not is_default)
         if payload_form(value_field(field).message_type):
             is_list = is_repeated(field) and value_field(field) is field
             for index, inner in enumerate(values_of(message, field)):

@@ -46,6 +46,8 @@ class Reading(Enum):
 
     ACTION = "action"
     """A step's function, which gets only valid values."""
+    BUILD = "build"
+    """A service that builds a JSON input or signal. It runs once, so it may compute any default."""
     UNDO = "undo"
     """A compensation or lookup. Its action may have accepted a value that a validator would now refuse."""
     RESULT = "result"
@@ -98,6 +100,12 @@ class FieldCodec:
         except Exception:  # noqa: BLE001 - a validator may raise anything
             return False
         return True
+
+    def repeats_default(self, value: object) -> bool:
+        """Return whether the constructor would give the field this default again. A factory's result may change."""
+        declared = self.declared
+        is_fixed = declared.factory is None or declared.factory_reads_fields
+        return self.has_valid_default() and (is_fixed or bool(declared.default_value({}) == value))
 
     def is_default(self, value: object) -> bool:
         """Return whether a value is the field's constant default, with the same types and digits."""
@@ -333,17 +341,22 @@ class Codec:
         defaults = [name for name in values if marks is not None and self._numbers[name] in marks.default_fields]
         given = values.keys() - defaults
         # Pydantic does not validate a default, and reports it as unset.
-        dropped = {name: values.pop(name) for name in defaults if self._has_own_default(message, name, values[name])}
+        recomputes = reading is Reading.BUILD and not is_validated  # The coordinator's copy of a default may be stale.
+        dropped = {
+            name: values.pop(name)
+            for name in defaults
+            if recomputes or self._has_own_default(message, name, values[name])
+        }
         if marks is not None and is_validated and not marks.sets_attributes:
-            kept = {name: value for name, value in dropped.items() if not self.fields[name].has_valid_default()}
+            kept = {name: value for name, value in dropped.items() if not self.fields[name].repeats_default(value)}
             attributes = attributes_in(marks.attributes)
-            if reading is Reading.ACTION and not self.has_same_validators(message, marks):
+            if reading in (Reading.ACTION, Reading.BUILD) and not self.has_same_validators(message, marks):
                 apply = self._apply_added_rules if self.has_same_version(marks) else self._apply_own_rules
                 attributes = apply(message, marks, values) | attributes
             elif self.kind.form == DATACLASS and not self.has_same_validators(message, marks):
                 with suppress(UnreadablePayloadError):  # Only the attributes that a newer class sets are wanted.
                     attributes = self._apply_own_rules(message, marks, dict(values)) | attributes
-            return self._restore(kept | values, given, attributes)
+            return self._restore(values | kept, given, attributes)
         runs_twice = self.kind.validates_again and self.changed_fields
         is_deferred = holder is Holder.DICTS or (holder is not Holder.PLAIN and runs_twice)
         if self.is_class and is_deferred and not is_validated:
