@@ -207,8 +207,9 @@ def reads_variable(factory: object) -> bool:
                 value = inspect.getattr_static(value, step.argval, None)
             else:
                 continue
-            is_item = type(value) is dict and after.opname == "LOAD_CONST"
-            is_data = issubclass(type(value), _DATA) and not issubclass(type(value), Enum)
+            kind = type(value)
+            is_item = kind is dict and after.opname == "LOAD_CONST"
+            is_data = issubclass(kind, _DATA) and not issubclass(kind, Enum)
             if is_item or ((is_data or value is None) and not (step.argval.isupper() or after.opname.endswith("CALL"))):
                 return True
     return False
