@@ -197,6 +197,8 @@ def _barrier_headers(terms: BarrierTerms) -> Iterator[tuple[str, str]]:
         yield headers.REJECTED_CODES, ",".join(sorted(terms.rejected_codes)) or "none"
     if terms.replay_after:
         yield headers.REPLAY, "1"
+    if terms.may_replay:
+        yield headers.MAY_REPLAY, "1"
 
 
 def _ok_answer(

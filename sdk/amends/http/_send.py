@@ -216,7 +216,7 @@ class _Call:
         if self._write is not None and (obstacle := self._scope.obstacle_to_writes()):
             return WiringFault(
                 f"{self._what} was not sent, because {obstacle}: use barrier.effect or amends.django.effect, "
-                "give it its own step, or pass read_only=True if it changes nothing"
+                "give it its own step in a Service without a barrier, or pass read_only=True if it changes nothing"
             )
         if timeout_s is not None and timeout_s <= 0:
             return TryLater(f"{self._what} was not sent: the step's deadline has passed")

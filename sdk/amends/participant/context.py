@@ -11,8 +11,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, NewType, Protocol, TypeVar, cast
 
-from google.protobuf import descriptor_pool, message_factory
-
+from amends._definition.proto_files import method_messages
 from amends._shared import headers
 from amends._shared.headers import (
     ACTION_KEY,
@@ -146,13 +145,12 @@ class StoredAction:
     def parse(self) -> Message:
         """Return the response. Raises `NotInStep` if the action's proto module is not imported."""
         try:
-            method = descriptor_pool.Default().FindMethodByName(self.method.replace("/", "."))
+            _, response_class = method_messages(self.method)
         except KeyError:
             raise NotInStep(
                 f"cannot parse the stored response of {self.method}: import the module generated from its proto"
             ) from None
-        response: Message = message_factory.GetMessageClass(method.output_type).FromString(self.response)
-        return response
+        return response_class.FromString(self.response)
 
 
 FIELDS = (
