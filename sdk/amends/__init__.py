@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from amends._client.sync_sagas import SyncAttachedSaga, SyncOpenSaga
     from amends._connection.credentials import Credentials
     from amends._definition.conditions import Condition, is_one_of, is_set, not_, not_none
-    from amends._definition.functions import FunctionStep, Service
+    from amends._definition.functions import FunctionStep, MethodStep, Service
     from amends._definition.methods import Call, Method, method
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
     from amends._definition.saga import CompensationFailurePolicy, Saga
@@ -124,6 +124,7 @@ __all__ = [
     "InvalidParticipantError",
     "InvalidRequestError",
     "Method",
+    "MethodStep",
     "NoStepResponseError",
     "NotACoordinatorError",
     "NotAValueError",

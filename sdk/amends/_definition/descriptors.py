@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, cast
 from google.protobuf import descriptor_pb2
 from google.protobuf.descriptor_pb2 import MethodDescriptorProto, ServiceDescriptorProto
 
+from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2
 
 if TYPE_CHECKING:
@@ -26,7 +27,14 @@ def descriptor_of(message_type: type[Message]) -> Descriptor:
 def descriptor_set(files: Iterable[FileDescriptor]) -> descriptor_pb2.FileDescriptorSet:
     """Return the files and their transitive imports in a deterministic dependency order."""
     ordered: dict[str, FileDescriptor] = {}
+    given: dict[str, FileDescriptor] = {}
     for file in sorted(files, key=lambda file: file.name):
+        first = given.setdefault(file.name, file)
+        if first is not file and file.services_by_name and first.serialized_pb != file.serialized_pb:
+            raise DefinitionError(
+                f"two different services are named {next(iter(file.services_by_name.values())).full_name}: use the "
+                "steps of only one, or rename one"
+            )
         _add(file, ordered)
     collected = descriptor_pb2.FileDescriptorSet()
     for file in ordered.values():

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Collection, Coroutine
-from functools import cached_property, partial
+import sys
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from copy import copy
+from functools import partial
 from itertools import product
-from types import NoneType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from types import MethodType, NoneType
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
+from amends._definition.builders import add_builder
 from amends._definition.descriptors import descriptor_of, descriptor_set
 from amends._definition.limits import Limit, declared_limits
-from amends._definition.methods import Call, Method
+from amends._definition.methods import Call, Method, declarations
 from amends._definition.options import Guarantee, check_duration, check_type
-from amends._definition.payloads import message_class
+from amends._definition.payloads import codec_of, message_class
 from amends._definition.payloads.classes import type_hints, without_none
-from amends._definition.proto_files import camel_case, new_file, proto_sources, register
+from amends._definition.proto_files import camel_case, new_file, proto_sources, register_service
 from amends._definition.templates import template_of
 from amends._definition.unused_calls import note_described
 from amends.errors import DefinitionError
@@ -25,12 +28,13 @@ from amends.v1 import annotations_pb2, code_changes_pb2
 if TYPE_CHECKING:
     from datetime import timedelta
 
-    from google.protobuf.descriptor import Descriptor, ServiceDescriptor
+    from google.protobuf.descriptor import Descriptor, MethodDescriptor, ServiceDescriptor
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 P = ParamSpec("P")
 Req = TypeVar("Req")
 Res = TypeVar("Res")
+Result = TypeVar("Result")
 Returned = TypeVar("Returned", bound=Awaitable[None] | None)
 
 COMPENSATE, LOOKUP = "Compensate", "Lookup"
@@ -44,6 +48,16 @@ class _StepDecorator(Protocol):
     def __call__(self, function: Callable[[Req], Coroutine[Any, Any, Res]]) -> FunctionStep[Req, Res]: ...
     @overload
     def __call__(self, function: Callable[[Req], Res]) -> FunctionStep[Req, Res]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[Any, Req], Coroutine[Any, Any, Res]]
+    ) -> MethodStep[Req, Res, Coroutine[Any, Any, Res]]: ...
+    @overload
+    def __call__(self, function: Callable[[Any, Req], Res]) -> MethodStep[Req, Res, Res]: ...
+
+
+class BarrierDatabase:
+    """Base class of `amends.django.Database`, which names a barrier's database without a session factory."""
 
 
 class Service:
@@ -57,12 +71,18 @@ class Service:
         @book.compensate
         async def cancel(request: BookHotel, booking: Booking | None) -> None: ...
 
-    Pass it wherever a servicer is expected, such as `ParticipantServer.add`. Declare all its functions before you serve
-    it or use a step in a saga.
+    Pass it wherever a servicer is expected, such as `ParticipantServer.add`. If its steps are methods, pass an instance
+    of their class instead. Declare all its functions before you serve it.
 
     Args:
         name: The full name, "package.Service".
-        guarantee: How the functions deduplicate calls. Default: `Guarantee.KEY`.
+        barrier: The database in which the steps open their barrier: a `sessionmaker`, an `async_sessionmaker` or an
+            `amends.django.Database`. A compensation then always gets the stored response, and `send` refuses a write
+            outside `effect`. It also makes the promise of `ignore_database_writes`. False declares that no step uses a
+            barrier. Default: the SDK guesses from the functions' code.
+        barrier_attribute: For steps that are methods, the instance's attribute that holds `barrier`, such as
+            "sessions" or "store.sessions".
+        guarantee: How the functions deduplicate calls. `barrier` does not change it. Default: `Guarantee.KEY`.
         timeout: The default deadline of one attempt of each function. Default: 5 s.
         idempotency_window: How long the functions remember a key. Default: forever.
         concurrency: The most calls of its functions that run at once in one process. Further calls wait, which costs
@@ -73,10 +93,12 @@ class Service:
             that must be undone, so they are not watched.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each option has a default and is given by name
         self,
         name: str,
         *,
+        barrier: Callable[[], object] | BarrierDatabase | Literal[False] | None = None,
+        barrier_attribute: str | None = None,
         guarantee: Guarantee | None = None,
         timeout: timedelta | None = None,
         idempotency_window: timedelta | None = None,
@@ -90,13 +112,20 @@ class Service:
         check_type(f"{name}: guarantee", guarantee, Guarantee)
         if type(ignore_database_writes) is not bool:
             raise DefinitionError(f"{name}: ignore_database_writes must be a bool, got {ignore_database_writes!r}")
+        check_type(f"{name}: barrier_attribute", barrier_attribute, str)
+        if barrier is not None:
+            check_barrier(f"{name}: barrier", barrier)
+            if barrier_attribute is not None:
+                raise DefinitionError(f"{name}: pass either barrier or barrier_attribute, not both")
         self.name, self.guarantee = name, guarantee
         self.ignore_database_writes = ignore_database_writes
-        self.barrier: object | None = None
+        self.barrier, self.barrier_attribute = barrier, barrier_attribute
+        self.is_served = False
         self.aliases = _checked_aliases(name, aliases, _SERVICE_NAME, example="travel.Hotels")
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
         self._limits = declared_limits(name, concurrency, rate)
-        self._rpcs: set[str] = set()
+        self._step_names: dict[str, str] = {}  # by each of their gRPC methods
+        self._derived: dict[str, tuple[ServiceDescriptor, ServiceDescriptor]] = {}
         self._options = annotations_pb2.StepOptions()
         if guarantee is not None:
             self._options.guarantee = guarantee.value
@@ -128,11 +157,17 @@ class Service:
     ) -> FunctionStep[Req, Res]: ...
     @overload
     def step(
+        self, function: Callable[[Any, Req], Coroutine[Any, Any, Res]]
+    ) -> MethodStep[Req, Res, Coroutine[Any, Any, Res]]: ...
+    @overload
+    def step(self, function: Callable[[Any, Req], Res]) -> MethodStep[Req, Res, Res]: ...
+    @overload
+    def step(
         self, *, concurrency: int | None = None, rate: float | None = None, aliases: Collection[str] = ()
     ) -> _StepDecorator: ...
     def step(
         self,
-        function: Callable[[Any], Any] | None = None,
+        function: Callable[..., Any] | None = None,
         *,
         concurrency: int | None = None,
         rate: float | None = None,
@@ -140,7 +175,8 @@ class Service:
     ) -> Any:
         """Declare a sync or async function as a step. `book_room` becomes the method `BookRoom`.
 
-        The function takes a dataclass, a Pydantic model or a protobuf message, and returns one or None.
+        The function takes a dataclass, a Pydantic model or a protobuf message, and returns one or None. It may be a
+        method, whose first parameter is `self`.
 
         `@service.step(concurrency=4, rate=5)` limits the step together with its compensation and lookup. The options
         are those of `Service`, whose own limits apply too.
@@ -152,22 +188,34 @@ class Service:
         """
         if function is None:
             return partial(self.step, concurrency=concurrency, rate=rate, aliases=aliases)
-        step = FunctionStep[Any, Any](self, function, self._reserve, aliases)
+        kind: Any = MethodStep if _signature(function, 1).is_method else FunctionStep
+        step: FunctionStep[Any, Any] = kind(self, function, self._reserve, aliases)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
-        self.steps += (step,)
+        for old in self.steps:  # A notebook has run the step's cell again. The other two functions may be elsewhere.
+            is_same = old.name == step.name and type(old) is kind is FunctionStep
+            if is_same and _messages(old.request, old.response) == _messages(step.request, step.response):
+                step.compensation_function, step.lookup_function = old.compensation_function, old.lookup_function
+        self.steps = (*(each for each in self.steps if each.name != step.name), step)
         return step
 
-    @cached_property
+    def builds(self, *classes: type) -> None:
+        """Serve `Saga(built_by=)` for these input and signal classes in a process that does not import the saga."""
+        for each in classes:
+            add_builder(self, each)
+
+    @property
     def descriptor(self) -> ServiceDescriptor:
         """The derived protobuf service."""
-        return self._derive(self.name)
+        return self._derive(self.name)[0]
 
-    @cached_property
+    @property
     def descriptors(self) -> tuple[ServiceDescriptor, ...]:
         """The derived service, followed by one for each alias."""
-        return (self.descriptor, *map(self._derive, self.aliases))
+        return tuple(self._derive(name)[0] for name in (self.name, *self.aliases))
 
-    def _derive(self, name: str) -> ServiceDescriptor:
+    def _derive(self, name: str) -> tuple[ServiceDescriptor, ServiceDescriptor]:
+        if name in self._derived:
+            return self._derived[name]
         if not self.steps:
             raise DefinitionError(f"service {self.name} has no steps: decorate a function with its step()")
         imports = [each.file for step in self.steps for each in _messages(step.request, step.response)]
@@ -176,26 +224,36 @@ class Service:
         if self.aliases or any(step.aliases for step in self.steps):
             imports.append(code_changes_pb2.DESCRIPTOR)
         file = new_file(name, [*imports, annotations_pb2.DESCRIPTOR])
-        service = file.service.add(name=name.rpartition(".")[2])
+        file.service.add(name=name.rpartition(".")[2])
         for step in sorted(self.steps, key=lambda step: step.rpc):
             for rpc in step.rpcs:
                 _add_methods(file, step, rpc, self._options)
-        return register(file, f"service {self.name}").services_by_name[service.name]
+        return self._derived.setdefault(name, register_service(file, f"service {self.name}"))
 
     def proto_files(self) -> dict[str, str]:
         """Return the `.proto` source of the service and its payload classes, by import path."""
         return proto_sources(descriptor_set(each.file for each in self.descriptors).file)
 
-    def _reserve(self, rpc: str) -> None:
-        if "descriptor" in vars(self):
-            raise DefinitionError(
-                f"cannot add {rpc} to {self.name}: declare all its functions before you serve it or use a step"
-            )
-        if rpc in self._rpcs:
-            raise DefinitionError(f"{self.name}/{rpc} is already declared")
-        if not (rpc.isascii() and rpc.isidentifier()):
-            raise DefinitionError(f"invalid method name {rpc!r}: give the function an ASCII name")
-        self._rpcs.add(rpc)
+    def _reserve(self, step: str, function: object, rpcs: list[str]) -> None:
+        """Take the gRPC methods of one of a step's functions."""
+        is_interactive = _is_interactive(function)
+        if self.is_served and not is_interactive:
+            raise DefinitionError(f"cannot add {rpcs[0]} to {self.name}: declare all its functions before you serve it")
+        for rpc in rpcs:
+            replaces = is_interactive and self._step_names.get(rpc) == step
+            if rpcs.count(rpc) > 1 or (rpc in self._step_names and not replaces):
+                raise DefinitionError(f"{self.name}/{rpc} is already declared")
+            if not (rpc.isascii() and rpc.isidentifier()):
+                raise DefinitionError(f"invalid method name {rpc!r}: give the function an ASCII name")
+        self._step_names |= dict.fromkeys(rpcs, step)
+        self._derived = {}
+        declarations.count += 1
+
+
+def served_methods(service: Service) -> Sequence[MethodDescriptor]:
+    """Return a service's methods with the messages of the default pool, which its handlers must use."""
+    # Only the dispatcher needs this, so it is no public method.
+    return service._derive(service.name)[1].methods  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 class FunctionStep(Generic[Req, Res]):
@@ -213,13 +271,16 @@ class FunctionStep(Generic[Req, Res]):
         self,
         service: Service,
         function: Callable[[Req], Any],
-        reserve: Callable[[str], None],
+        reserve: Callable[[str, object, list[str]], None],
         aliases: Collection[str] = (),
     ) -> None:
-        parameters, response = _signature(function)
+        parameters, response, _ = _signature(function, 1)
         self.service, self.function, self.name = service, function, function.__name__
         if len(parameters) != 1 or parameters[0] in (None, NoneType) or response is None:
-            raise DefinitionError(f"step {self.name} must be annotated as (request: Request) -> Response, or -> None")
+            raise DefinitionError(
+                f"step {self.name} must be annotated as (request: Request) -> Response, or -> None; a method takes "
+                "`self` first"
+            )
         message_class(parameters[0], f"the request type of {self.name}")
         message_class(response, f"the return type of {self.name}")
         self.request: type[Req] = parameters[0]
@@ -232,12 +293,18 @@ class FunctionStep(Generic[Req, Res]):
         self.compensation_rpc, self.lookup_rpc = COMPENSATE + self.rpc, LOOKUP + self.rpc
         self.aliases = _checked_aliases(self.name, aliases, _FUNCTION_NAME, example="book_room")
         self.rpcs = (self.rpc, *map(camel_case, self.aliases))
-        self._reserve_rpc = reserve
-        self._reserve("")
+        self._reserve_rpcs = reserve
+        self._method: tuple[int, Method[..., Req, Res]] | None = None
+        self._reserve("", function)
 
-    def _reserve(self, prefix: str) -> None:
-        for rpc in self.rpcs:
-            self._reserve_rpc(prefix + rpc)
+    def _reserve(self, prefix: str, function: object) -> None:
+        self._reserve_rpcs(self.name, function, [prefix + rpc for rpc in self.rpcs])
+
+    def _types_of(self, function: Callable[..., object], count: int) -> tuple[list[Any], Any]:
+        parameters, result, is_method = _signature(function, count)
+        if is_method and not isinstance(self, MethodStep):
+            raise DefinitionError(f"{function.__name__} is a method, so its step {self.name} must be a method too")
+        return parameters, result
 
     def __repr__(self) -> str:
         return f"<function step {self.service.name}/{self.rpc}>"
@@ -259,7 +326,7 @@ class FunctionStep(Generic[Req, Res]):
         Use it if the class cannot hold references: a protobuf message, a Pydantic model, or a dataclass that validates
         its fields.
         """
-        if cast("object", request) is not self.request:
+        if not _is_same_type(request, self.request):
             raise DefinitionError(f"{self.name} takes {self.request.__name__}, not {request!r}")
         return cast("Method[P, Req, Res]", self.method)
 
@@ -270,20 +337,20 @@ class FunctionStep(Generic[Req, Res]):
         may not have run, so find its work by `current_step().action_key`. Behind the barrier, it gets the stored
         response even if the reply was lost.
         """
-        parameters, _ = _signature(function)
+        parameters, _ = self._types_of(function, 2)
         if not _fits(parameters, [self.request, cast("Any", self.response) | None]):
             response = "None" if self.response is NoneType else f"{self.response.__name__} | None"
             raise DefinitionError(
                 f"compensation {function.__name__} must take (request: {self.request.__name__}, response: {response}); "
                 "the response is None if the outcome is unknown"
             )
-        self._reserve(COMPENSATE)
+        self._reserve(COMPENSATE, function)
         self.compensation_function = function
         return function
 
     def lookup(self, function: Callable[[Req], Awaitable[Res | None] | Res | None]) -> Callable[[Req], Any]:
         """Declare the function that reports an unknown outcome: the action's response, or None if it has not run."""
-        parameters, response = _signature(function)
+        parameters, response = self._types_of(function, 1)
         if self.response is NoneType:
             raise DefinitionError(f"{self.name} must return a value to have a lookup, where None means not found")
         if not _fits([*parameters, without_none(response)], [self.request, self.response]):
@@ -291,16 +358,107 @@ class FunctionStep(Generic[Req, Res]):
                 f"lookup {function.__name__} must be (request: {self.request.__name__}) -> "
                 f"{self.response.__name__} | None"
             )
-        self._reserve(LOOKUP)
+        self._reserve(LOOKUP, function)
         self.lookup_function = function
         return function
 
     @property
     def method(self) -> Method[..., Req, Res]:
         """The step's action as a protobuf method."""
-        service, descriptor = self.service.name, self.service.descriptor.methods_by_name[self.rpc]
-        compensation = f"{service}/{self.compensation_rpc}" if self.compensation_function else ""
-        return Method(f"{service}/{self.rpc}", descriptor, self.request, self.response, compensation)
+        if self._method is None or self._method[0] != declarations.count:  # Clients cache their steps by method.
+            name, descriptor = f"{self.service.name}/{self.rpc}", cast("MethodDescriptor", _LazyDescriptor(self))
+            self._method = declarations.count, Method(name, descriptor, self.request, self.response, True)
+        return self._method[1]
+
+
+class MethodStep(FunctionStep[Req, Res], Generic[Req, Res, Result]):
+    """A step that is a method. Its compensation and lookup may be methods too.
+
+    On the class, `Hotels.book(...)` describes a call for a saga. On an instance, `self.book(...)` runs the method.
+    """
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Callable[[Req], Result]: ...
+    def __get__(self, instance: object, owner: type | None = None, /) -> Any:
+        return self if instance is None else MethodType(self.function, instance)
+
+    if TYPE_CHECKING:
+
+        @overload
+        def compensate(
+            self, function: Callable[[Req, Res | None], Returned]
+        ) -> Callable[[Req, Res | None], Returned]: ...
+        @overload
+        def compensate(
+            self, function: Callable[[Any, Req, Res | None], Returned]
+        ) -> Callable[[Any, Req, Res | None], Returned]: ...
+        def compensate(self, function: Any) -> Any: ...
+
+        @overload
+        def lookup(self, function: Callable[[Req], Awaitable[Res | None] | Res | None]) -> Callable[[Req], Any]: ...
+        @overload
+        def lookup(
+            self, function: Callable[[Any, Req], Awaitable[Res | None] | Res | None]
+        ) -> Callable[[Any, Req], Any]: ...
+        def lookup(self, function: Any) -> Any: ...
+
+
+def bound_step(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[Any, Any] | None:
+    """Return the step with the methods of an instance, which may override them, or None if the instance lacks one."""
+    if type(step) is not MethodStep:
+        return step
+    bound = copy(cast("FunctionStep[Any, Any]", step))
+    names = {id(value): name for cls in type(instance).__mro__ for name, value in vars(cls).items()}
+    if (name := names.get(id(cast("object", step)))) is None:
+        return None
+    bound.function = getattr(instance, name)
+    for attribute, count in (("compensation_function", 2), ("lookup_function", 1)):
+        function = getattr(bound, attribute)
+        if function is None or not _signature(function, count).is_method:
+            continue
+        if id(function) in names:
+            setattr(bound, attribute, getattr(instance, names[id(function)]))
+        elif hasattr(instance, function.__name__):  # Another method has taken its name, as when several are named `_`.
+            setattr(bound, attribute, MethodType(function, instance))
+        else:
+            return None
+    return bound
+
+
+class _LazyDescriptor:
+    """Stands for a step's `MethodDescriptor`, so that a saga can use the step before its service is complete."""
+
+    def __init__(self, step: FunctionStep[Any, Any]) -> None:
+        self._service, self.name = step.service, step.rpc
+        self.input_type, self.output_type = _messages(step.request, step.response)
+
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        found = self._service.descriptor.methods_by_name[self.name]
+        declared = found.input_type.full_name, found.output_type.full_name
+        if declared != (self.input_type.full_name, self.output_type.full_name):
+            raise DefinitionError(f"{found.full_name} was declared again with other types: define the saga again")
+        return getattr(found, name)
+
+
+def check_barrier(what: str, given: object) -> None:
+    """Reject what cannot name a barrier's database. A session factory is checked further when it is served."""
+    is_factory = callable(given) and not str(getattr(given, "__module__", "")).startswith("amends.")
+    if not (is_factory or given is False or isinstance(given, BarrierDatabase)):
+        raise DefinitionError(
+            f"{what} must be a sessionmaker, an async_sessionmaker, amends.django.Database() or False, got a "
+            f"{type(given).__name__}"
+        )
+
+
+def _is_interactive(function: Any) -> bool:
+    """Return whether a REPL or a notebook has defined a function, and so may define it again."""
+    inner = inspect.unwrap(function)
+    has_file = "__file__" in getattr(inner, "__globals__", ("__file__",))
+    return (hasattr(sys, "ps1") or not has_file) and "<locals>" not in inner.__qualname__
 
 
 def _checked_aliases(name: str, aliases: Collection[str], pattern: str, *, example: str) -> tuple[str, ...]:
@@ -312,8 +470,16 @@ def _checked_aliases(name: str, aliases: Collection[str], pattern: str, *, examp
     return tuple(sorted(aliases))
 
 
-def _signature(function: Callable[..., object]) -> tuple[list[Any], Any]:
-    """Return the types of the parameters and the result. A missing annotation is None, and `None` is `NoneType`."""
+class _Signature(NamedTuple):
+    """A function's types, without `self`. A missing annotation is None, and `None` is `NoneType`."""
+
+    parameters: list[Any]
+    result: Any
+    is_method: bool
+
+
+def _signature(function: Callable[..., object], count: int) -> _Signature:
+    """Describe a function that should have `count` parameters, or a method that has `self` before them."""
     if not inspect.isroutine(inspect.unwrap(function)):
         raise DefinitionError(f"expected a function or a bound method, got {function!r}")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -322,13 +488,24 @@ def _signature(function: Callable[..., object]) -> tuple[list[Any], Any]:
     for each in parameters:
         if each.kind not in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
             raise DefinitionError(f"parameter {each.name} of {function.__name__} must be a plain positional parameter")
-    return [hints.get(each.name) for each in parameters], hints.get("return")
+    names = [each.name for each in parameters]
+    is_method = len(names) > count and names[0] == "self"
+    return _Signature([hints.get(name) for name in names[is_method:]], hints.get("return"), is_method)
 
 
 def _fits(hints: list[Any], expected: list[Any]) -> bool:
     return len(hints) == len(expected) and all(
-        hint in (wanted, None, Any, object) for hint, wanted in zip(hints, expected, strict=True)
+        hint in (None, Any, object) or _is_same_type(hint, wanted) for hint, wanted in zip(hints, expected, strict=True)
     )
+
+
+def _is_same_type(given: Any, wanted: Any) -> bool:
+    """A notebook that runs a class's cell again makes a new class, which has the same message."""
+    if given == wanted:
+        return True
+    bare = without_none(given), without_none(wanted)
+    first, second = map(codec_of, bare)
+    return (bare[0] is given) == (bare[1] is wanted) and bool(first and second and first.message is second.message)
 
 
 def _messages(*payload_types: type) -> list[Descriptor]:

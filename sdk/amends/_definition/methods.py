@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, 
 
 from google.protobuf.message import Message
 
+from amends._definition.descriptors import step_options
 from amends._definition.payloads import message_class
 from amends._definition.templates import Template, make_template, template_of
 from amends._definition.unused_calls import note_used
@@ -49,8 +50,13 @@ class Method(Generic[P, Req, Res]):
     descriptor: MethodDescriptor
     request: type[Req]
     response: type[Res]
-    compensation: str = ""
-    """The full name of a function step's compensation, which takes the action's whole request and response."""
+    is_function_step: bool = False
+
+    @property
+    def compensation(self) -> str:
+        """The full name of a function step's compensation, which takes the action's whole request and response."""
+        named = step_options(self.descriptor).compensation if self.is_function_step else ""
+        return named and f"{self.full_name.partition('/')[0]}/{named}"
 
     @property
     def method(self) -> Method[..., Req, Res]:

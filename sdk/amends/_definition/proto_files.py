@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+from functools import cache
 from typing import TYPE_CHECKING
 
 from google.protobuf import descriptor_pool, message_factory, text_format
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
+from amends._definition.descriptors import descriptor_set
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, code_changes_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from google.protobuf.descriptor import FileDescriptor
+    from google.protobuf.descriptor import FileDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
 
 _derived: set[str] = set()
+_latest_services: dict[str, ServiceDescriptor] = {}
+"""By the name under which it is served, the default pool's copy of each derived service."""
 
 
 def camel_case(name: str) -> str:
@@ -35,22 +40,66 @@ def new_file(full_name: str, imports: Iterable[FileDescriptor]) -> FileDescripto
 
 
 def register(file: FileDescriptorProto, what: str) -> FileDescriptor:
-    """Add a file to the default pool, as generated code does. Adding the same content again is harmless."""
+    """Add a file to the default pool, as generated code does. Adding the same content again is harmless.
+
+    A pool cannot replace a file, but a notebook can define a class again. The edited file then gets a package of its
+    own, as if the class had moved to another module.
+    """
     pool = descriptor_pool.Default()
     try:
         pool.AddSerializedFile(file.SerializeToString(deterministic=True))
     except TypeError as error:
+        if file.name in _derived:
+            return register(_moved(file), what)
         raise DefinitionError(
             f"cannot derive {file.name} from {what}: {error}. If this process has another type or service of that "
-            "name, rename one or restart the process"
+            "name, rename one"
         ) from error
     _derived.add(file.name)
     return pool.FindFileByName(file.name)
 
 
+def _moved(original: FileDescriptorProto) -> FileDescriptorProto:
+    content = original.SerializeToString(deterministic=True)
+    file, edit = FileDescriptorProto.FromString(content), f"edit_{hashlib.sha256(content).hexdigest()[:10]}"
+    folder, _, base = file.name.rpartition("/")
+    file.name, file.package = f"{folder}/{edit}/{base}", f"{file.package}.{edit}"
+    own = [each.name for each in file.message_type]
+    own += [f"{each.name}.{entry.name}" for each in file.message_type for entry in each.nested_type]
+    moved = {f".{original.package}.{name}": f".{file.package}.{name}" for name in own}
+    for field in (each for message in file.message_type for each in message.field if each.type_name in moved):
+        field.type_name = moved[field.type_name]
+    for method in (each for service in file.service for each in service.method if each.input_type in moved):
+        method.input_type = moved[method.input_type]
+    return file
+
+
+def register_service(file: FileDescriptorProto, what: str) -> tuple[ServiceDescriptor, ServiceDescriptor]:
+    """Register the file of one service. Return its descriptor, and the copy whose messages are in the default pool.
+
+    They differ for a service that has changed. Sagas call it by name, so it keeps its name in a pool of its own.
+    """
+    name, registered = file.service[0].name, register(file, what)
+    is_first = registered.name == file.name
+    described = registered if is_first else _in_own_pool(file.SerializeToString(deterministic=True), registered)
+    _latest_services[f"{file.package}.{name}"] = registered.services_by_name[name]
+    return described.services_by_name[name], registered.services_by_name[name]
+
+
+@cache
+def _in_own_pool(content: bytes, moved: FileDescriptor) -> FileDescriptor:
+    pool = descriptor_pool.DescriptorPool()
+    for each in descriptor_set(moved.dependencies).file:
+        pool.AddSerializedFile(each.SerializeToString())
+    return pool.AddSerializedFile(content)
+
+
 def method_messages(name: str) -> tuple[type[Message], type[Message]]:
     """Return the request and response classes of "package.Service/Method", or raise `KeyError`."""
-    method = descriptor_pool.Default().FindMethodByName(name.replace("/", "."))
+    service, _, rpc = name.partition("/")
+    method = (_latest_services.get(service) or descriptor_pool.Default().FindServiceByName(service)).methods_by_name[
+        rpc
+    ]
     return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
 
 

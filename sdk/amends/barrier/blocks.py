@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import cast
+from typing import Any, cast
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from amends._storage.barrier.errors import BarrierUseError
 from amends._storage.barrier.guards import AsyncBlock, SyncBlock, current_block
-from amends.barrier.databases import AsyncSessionStore, SessionStore
+from amends.barrier.databases import AsyncSessionStore, SessionStore, database_of, is_async
+from amends.participant._guards import ActionReader
 
 
 class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
     """The guard of an async handler."""
 
     def __init__(self, sessions: Callable[[], AsyncSession]) -> None:
-        super().__init__(sessions, lambda: AsyncSessionStore(sessions()))
+        super().__init__(sessions, lambda: AsyncSessionStore(sessions()), lambda: database_of(sessions()))
 
 
 class SyncSessionBlock(SyncBlock[SessionStore]):
     """The guard of a sync handler."""
 
     def __init__(self, sessions: Callable[[], Session]) -> None:
-        super().__init__(sessions, lambda: SessionStore(sessions()))
+        super().__init__(sessions, lambda: SessionStore(sessions()), lambda: database_of(sessions()))
+
+
+def declared_reader(sessions: Callable[[], Any], *, threaded: bool) -> ActionReader:
+    """Return the reader of a `Service(barrier=sessions)`. The factory decides whether it blocks."""
+    return (AsyncSessionBlock(sessions) if is_async(sessions) else SyncSessionBlock(sessions)).reader
 
 
 def before_commit(work: Callable[[Session], object]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakSet
 
@@ -49,6 +50,14 @@ def is_async(sessions: object) -> bool:
             f"sessions must be async_sessionmaker(engine) or sessionmaker(engine), got {type(sessions).__name__}"
         )
     return isinstance(session, AsyncSession)
+
+
+def database_of(session: Session | AsyncSession) -> str:
+    """Name the database of the barrier's tables, without the driver and the credentials. This does not connect."""
+    url = session.get_bind(clause=BARRIER).engine.url
+    if url.get_backend_name() == "sqlite":
+        return f"sqlite:///{Path(url.database or ':memory:').resolve()}"
+    return f"{url.get_backend_name()}://{url.query.get('host') or url.host or ''}:{url.port or 5432}/{url.database}"
 
 
 def connection_of(session: Session) -> Connection:

@@ -1,5 +1,6 @@
 """The barrier and transactional saga starts on the Django ORM. Needs the `django` extra.
 
+    Service(name, barrier=amends.django.Database())  # a service whose steps use the next three
     with amends.django.atomic(): ...              # database work of an action or compensation
     with amends.django.effect() as effect: ...    # a side effect outside the database
     return amends.django.lookup(Reservation)      # the whole handler of a lookup
@@ -23,12 +24,13 @@ from amends._storage.barrier.effect import Effect, EffectState
 from amends._storage.barrier.errors import BarrierUseError
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.options import RelayOptions
-from amends.django._blocks import alookup, atomic, effect, lookup, purge
+from amends.django._blocks import Database, alookup, atomic, effect, lookup, purge
 from amends.django._relay import Relay
 from amends.django._starts import start_saga
 
 __all__ = [
     "BarrierUseError",
+    "Database",
     "Effect",
     "EffectState",
     "OutboxUseError",

@@ -10,6 +10,7 @@ from datetime import timedelta
 from functools import wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
+from amends._definition.functions import BarrierDatabase
 from amends._storage.barrier.claims import GuardedCall
 from amends._storage.barrier.effect import Effect, GuardedEffect
 from amends._storage.barrier.errors import BarrierUseError
@@ -19,6 +20,7 @@ from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, pur
 from amends._storage.barrier.transaction import GuardedTransaction
 from amends.django._store import AsyncDjangoStore, DjangoStore
 from amends.django._transactions import alias_for
+from amends.participant._guards import ActionReader
 from amends.participant.context import current_step
 from amends.participant.errors import NotInStep
 
@@ -36,7 +38,7 @@ class SyncDjangoBlock(SyncBlock[DjangoStore]):
 
     def __init__(self, using: str | None, unguarded: Collection[str] = ()) -> None:
         alias = _alias(using)
-        super().__init__(alias, lambda: DjangoStore(alias, unguarded))
+        super().__init__(alias, lambda: DjangoStore(alias, unguarded), lambda: f"the Django database {alias!r}")
 
     def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_async: str) -> WorkT:
         """Like `open`, but only in the thread that will commit."""
@@ -53,13 +55,29 @@ class AsyncDjangoBlock(AsyncBlock[AsyncDjangoStore]):
 
     def __init__(self, using: str | None) -> None:
         alias = _alias(using)
-        super().__init__(alias, lambda: AsyncDjangoStore(alias))
+        super().__init__(alias, lambda: AsyncDjangoStore(alias), lambda: f"the Django database {alias!r}")
 
     async def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_sync: str) -> WorkT:
         """Like `open`, with an error message for Django."""
         if _is_handler_sync():
             raise BarrierUseError(if_sync)
         return await self.open(name, make)
+
+
+class Database(BarrierDatabase):
+    """Declares where a service's steps open their barrier: `Service("shop.Shop", barrier=amends.django.Database())`.
+
+    Args:
+        using: See `atomic`.
+    """
+
+    def __init__(self, using: str | None = None) -> None:
+        self.using = using
+
+
+def declared_reader(database: Database, *, threaded: bool) -> ActionReader:
+    """Return the reader of a `Service(barrier=database)`, for a sync or an async handler."""
+    return (SyncDjangoBlock(database.using) if threaded else AsyncDjangoBlock(database.using)).reader
 
 
 class _Reusable:

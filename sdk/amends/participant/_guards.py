@@ -45,15 +45,23 @@ class ActionReader(NamedTuple):
     """Lets a later compensation ask the barrier that an action used.
 
     Attributes:
-        source: equal for two barriers in the same database.
+        source: the session factory or the Django alias.
         threaded: whether `read` blocks instead of suspending.
         read: sets the current step's `stored_action`, if there is one. Returns whether the action has not happened and
             never will.
+        database: returns the database's name, which is the same for two sources that reach it.
+        declared_by: the service that declares this database. Its calls may open no other barrier.
     """
 
     source: object
     threaded: bool
     read: Callable[[], Awaitable[bool]]
+    database: Callable[[], str]
+    declared_by: str = ""
+
+
+class UndecidedError(Exception):
+    """Internal: the barrier cannot tell yet whether the key ran or will run. The call fails with `ABORTED`."""
 
 
 class Decided(BaseException):

@@ -161,7 +161,7 @@ class ParticipantServer:
         return self._started().registration.instance_id
 
     def add(self, servicer: object) -> None:
-        """Add a `Service`, or an instance of a subclass of one or more generated `...Servicer` classes.
+        """Add a `Service`, an instance whose methods are steps, or an instance of generated `...Servicer` classes.
 
         Raises:
             InvalidParticipantError: The servicer is invalid, or the server is already running.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from amends.errors import AmendsError
+from amends.participant._guards import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
 from amends.participant.errors import TryLater
 
 log = logging.getLogger("amends.barrier")
@@ -18,10 +19,6 @@ SQLITE_BUSY = 5
 
 class BarrierUseError(AmendsError):
     """The barrier was used incorrectly; the message says what to change. In a handler, the outcome is unknown."""
-
-
-class UndecidedError(Exception):
-    """Internal: the barrier cannot tell yet whether the key ran or will run. The call fails with `ABORTED`."""
 
 
 def sqlstate_of(driver: BaseException | None) -> str | None:

@@ -21,7 +21,7 @@ from amends._storage.barrier.store import AsyncStore, Store
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import run_to_completion
 from amends.participant._guards import ActionReader, Decided, Verdict
-from amends.participant.context import current_step, current_step_or_none
+from amends.participant.context import Direction, current_step, current_step_or_none
 from amends.participant.errors import NotInStep, Rejected, TryLater
 
 WorkT = TypeVar("WorkT", bound="GuardedWork")
@@ -135,8 +135,8 @@ class Block:
 class AsyncBlock(Block, Generic[AsyncStoreT]):
     """The guard of an async handler."""
 
-    def __init__(self, source: object, stores: Callable[[], AsyncStoreT]) -> None:
-        self.reader = ActionReader(source, False, partial(_read_action_on_loop, stores))
+    def __init__(self, source: object, stores: Callable[[], AsyncStoreT], database: Callable[[], str]) -> None:
+        self.reader = ActionReader(source, False, partial(_read_action_on_loop, stores), database)
         self._stores, self.store = stores, stores()  # a store connects on first use
 
     async def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
@@ -191,8 +191,8 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
 class SyncBlock(Block, Generic[StoreT]):
     """The guard of a sync handler."""
 
-    def __init__(self, source: object, stores: Callable[[], StoreT]) -> None:
-        self.reader = ActionReader(source, True, partial(_read_action_in_thread, stores))
+    def __init__(self, source: object, stores: Callable[[], StoreT], database: Callable[[], str]) -> None:
+        self.reader = ActionReader(source, True, partial(_read_action_in_thread, stores), database)
         self._stores, self.store = stores, stores()
 
     def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
@@ -253,8 +253,9 @@ class _ReadAction:
         self.call, self.never_ran = GuardedCall(step, step.state.served), False
 
     def __call__(self, store: Store) -> None:
-        limit_lock_wait(store, self.call)
-        stored, never_ran = read_action(store, self.call)
+        with store.translate_errors():
+            limit_lock_wait(store, self.call)
+            stored, never_ran = read_action(store, self.call)
         store.commit()
         self.call.step.state.stored_action, self.never_ran = stored, never_ran
 
@@ -318,5 +319,15 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"{name} was given a sessionmaker in an `async def` handler, which would block every other call: use an "
             "async_sessionmaker, or make the handler sync"
         )
-    step.state.guard, step.state.action_reader = guard, guard.reader
+    declared, opened = step.state.action_reader, guard.reader
+    if declared is None or not declared.declared_by:
+        step.state.action_reader = opened
+    elif declared.source != opened.source and declared.database() != opened.database():
+        raise BarrierUseError(
+            f"{name} was opened on {opened.database()}, but the barrier= of {declared.declared_by} names "
+            f"{declared.database()}: correct the declaration, or move the step to a Service for that database"
+        )
+    if step.state.restarts_with_action and step.direction is Direction.ACTION:
+        raise Decided  # A compensation has replayed its action only to learn the database.
+    step.state.guard = guard
     return GuardedCall(step, served)

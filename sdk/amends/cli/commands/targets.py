@@ -29,7 +29,8 @@ from amends._operator.errors import USAGE, CommandError
 from amends._shared.modules import is_existing_file, is_path, module_name, search_in, split_reference
 from amends.cli.commands.definition_files import read_definition
 from amends.errors import DefinitionError, WrongMessageError
-from amends.participant._dispatch.services import ServedService, read_servicer, services_of_class
+from amends.participant._dispatch.functions import services_in
+from amends.participant._dispatch.services import ServedService, described_services, services_of_class
 from amends.participant._dry_import import ImportStopped
 from amends.v1.saga_definition_pb2 import SagaDefinition
 
@@ -91,7 +92,7 @@ def _services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
     found: list[ServedService] = []
     for value in (each for module in modules for each in list(getattr(module, "__dict__", {}).values())):
         if type(value) is Service and value.steps:
-            found += read_servicer(value)
+            found += described_services([value])
         elif issubclass(type(value), type):
             found += services_of_class(cast("type", value))
     return [each for each in found if not each.name.startswith(("grpc.", "amends."))]
@@ -114,6 +115,8 @@ def derived_protos(target: str) -> dict[str, str]:
                 files |= proto_sources(value.definition().descriptors.file)
             elif type(value) is Service:
                 files |= value.proto_files()
+            elif issubclass(type(value), type):
+                files |= {path: text for each in services_in(value) for path, text in each.proto_files().items()}
     except BUILDER_ERRORS as error:
         raise CommandError(f"{place}{_line(error, place)}: {error}") from error
     return files

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.limits import Limit
+from amends._definition.proto_files import method_messages
 from amends._shared import headers
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop
@@ -49,10 +49,15 @@ def with_limits(
     return behaviour
 
 
+def with_messages(behaviour: Callable[[Any, Any], Any], request: type[Message], response: type[Message]) -> None:
+    """Attach its message classes to one of our own handlers, because a process may have two versions of its service."""
+    vars(behaviour)["amends_messages"] = request, response
+
+
 def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedMethod:
     """Describe the method at "/package.Service/Method". Raises `KeyError` if no imported `_pb2` module defines it."""
     name = path.removeprefix("/")
-    request, response = _messages(name)
+    request, response = getattr(behaviour, "__dict__", {}).get("amends_messages") or _messages(name)
     servicer_or_function = getattr(behaviour, "__self__", behaviour)
     return ServedMethod(
         name=name,
@@ -65,10 +70,7 @@ def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedM
     )
 
 
-@lru_cache(maxsize=1024)
-def _messages(name: str) -> tuple[type[Message], type[Message]]:
-    method = descriptor_pool.Default().FindMethodByName(name.replace("/", "."))
-    return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
+_messages = lru_cache(maxsize=1024)(method_messages)
 
 
 class ReceivedRequest:

@@ -10,14 +10,22 @@ import threading
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from concurrent import futures
 from functools import cache, partial, wraps
-from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import grpc
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._definition.functions import COMPENSATE, LOOKUP, FunctionStep
+from amends._definition.builders import is_builder
+from amends._definition.functions import (
+    COMPENSATE,
+    LOOKUP,
+    FunctionStep,
+    MethodStep,
+    Service,
+    bound_step,
+    served_methods,
+)
 from amends._definition.methods import Call
 from amends._definition.payloads import Reading, codec_of, from_message, to_message
 from amends._definition.payloads.codec import checked_fields
@@ -32,17 +40,17 @@ from amends._shared.payloads.marks import (
     with_accepted_request,
 )
 from amends.errors import UnreadablePayloadError, WrongMessageError
-from amends.participant._dispatch.call import with_limits
+from amends.participant._dispatch.call import with_limits, with_messages
+from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier
 from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
 from amends.participant.context import Direction, StepKind, current_step_or_none
-from amends.participant.errors import Rejected
+from amends.participant.errors import InvalidParticipantError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from google.protobuf.message import Message
 
-    from amends._definition.functions import Service
     from amends.participant._dispatch.handler_contexts import HandlerContext
 
     Behaviour = Callable[[Any, Any], Any]
@@ -54,32 +62,68 @@ ACCEPTED_LIMIT_BYTES = 256 << 10
 REMEMBERED_REQUESTS, REMEMBERED_BYTES = 256, 8 << 20
 
 
-def service_handler(service: Service) -> grpc.GenericRpcHandler:
-    """Return a `Service`'s handler, to add to your own gRPC server. That server needs a step interceptor."""
-    ignores_writes = service.ignore_database_writes or service.barrier is not None
+def service_handler(service: Service | object) -> grpc.GenericRpcHandler:
+    """Return the handler of a `Service`, or of an instance whose methods are steps, to add to your own gRPC server.
+
+    That server needs a step interceptor.
+
+    Raises:
+        InvalidParticipantError: The steps are methods and this is not their instance, or the barrier does not fit.
+    """
+    services, instance = ([service], None) if isinstance(service, Service) else (services_in(type(service)), service)
+    if not services:
+        raise InvalidParticipantError(f"expected a Service or an instance whose methods are steps, got {service!r}")
+    handlers = {path: handler for each in services for path, handler in _handlers(each, instance)}
+    for each in services:
+        each.is_served = True
+    return ServiceHandler(services[0].name, handlers)
+
+
+def services_in(cls: type) -> list[Service]:
+    """Return the services that have steps among the methods of a class."""
+    members: list[Any] = [each for base in cls.__mro__ for each in vars(base).values()]
+    return list(dict.fromkeys(each.service for each in members if type(each) is MethodStep))
+
+
+def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.RpcMethodHandler[Any, Any]]]:
+    """Yield the handler of each method by its path, under the service's name and its aliases."""
+    steps = [_bound(step, instance) for step in service.steps]
+    declared = declared_barrier(service, instance)
+    ignores_writes = service.ignore_database_writes or (declared is not None and declared.has_database)
     behaviours = {
         prefix + rpc: with_limits(behaviour, step.limits, ignore_database_writes=ignores_writes)
-        for step in service.steps
-        for prefix, behaviour in _behaviours(step)
+        for step in steps
+        for prefix, behaviour in _behaviours(step, declared)
         for rpc in step.rpcs
     }
-    return _ServiceHandler(service, behaviours)
+    for method in served_methods(service):
+        request, response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+        with_messages(behaviours[method.name], request, response)
+        handler: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
+            behaviours[method.name],
+            request_deserializer=request.FromString,
+            response_serializer=response.SerializeToString,
+        )
+        yield from ((f"/{each.full_name}/{method.name}", handler) for each in service.descriptors)
 
 
-class _ServiceHandler(grpc.ServiceRpcHandler):
-    """Serves a service under its name and its aliases."""
+def _bound(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[Any, Any]:
+    if (bound := bound_step(step, instance)) is not None:
+        return bound
+    owner = step.function.__qualname__.rpartition(".")[0].rpartition("<locals>.")[2] or "its class"
+    advice = (
+        f"serve an instance, such as {owner}(...), in place of the Service"
+        if instance is None
+        else f"one instance must have all the service's methods, and this {type(instance).__name__} does not"
+    )
+    raise InvalidParticipantError(f"step {step.name} of {step.service.name} is a method of {owner}: {advice}")
 
-    def __init__(self, service: Service, behaviours: dict[str, Behaviour]) -> None:
-        self._name = service.name
-        self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            f"/{descriptor.full_name}/{method.name}": grpc.unary_unary_rpc_method_handler(
-                behaviours[method.name],
-                request_deserializer=GetMessageClass(method.input_type).FromString,
-                response_serializer=GetMessageClass(method.output_type).SerializeToString,
-            )
-            for descriptor in service.descriptors
-            for method in descriptor.methods
-        }
+
+class ServiceHandler(grpc.ServiceRpcHandler):
+    """Serves methods by their paths."""
+
+    def __init__(self, name: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
+        self._name, self._handlers = name, handlers
 
     def service_name(self) -> str:
         return self._name
@@ -88,19 +132,22 @@ class _ServiceHandler(grpc.ServiceRpcHandler):
         return self._handlers.get(handler_call_details.method)
 
 
-def _behaviours(step: FunctionStep[Any, Any]) -> Iterator[tuple[str, Behaviour]]:
+def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) -> Iterator[tuple[str, Behaviour]]:
     """Yield each handler of a step, with the prefix of its method's name."""
-    calls = _Calls(step)
-    action = _adapt(step.function, calls.action)
+    needs_row = cache(partial(relies_on_row, step)) if declared is None else lambda: declared.has_database
+    calls = _Calls(step, needs_row)
+    behaviours = {"": _adapt(step.function, calls.action)}
+    if step.lookup_function:
+        behaviours[LOOKUP] = _adapt(step.lookup_function, calls.lookup)
     if step.compensation_function:
         compensation = _adapt(step.compensation_function, calls.compensation)
-        if step.response is not NoneType:
-            stored = StoredResponses(step)
-            action, compensation = stored.action(action), stored.compensation(compensation)
-        yield COMPENSATE, compensation
-    yield "", action
-    if step.lookup_function:
-        yield LOOKUP, _adapt(step.lookup_function, calls.lookup)
+        if declared is None:
+            stored = StoredResponses(step, _adapt(step.function, calls.replay), needs_row)
+            behaviours[""], behaviours[COMPENSATE] = stored.action(behaviours[""]), stored.compensation(compensation)
+        else:
+            behaviours[COMPENSATE] = declared.compensation(step, compensation)
+    for prefix, behaviour in behaviours.items():
+        yield prefix, behaviour if declared is None else declared.enforced(behaviour)
 
 
 class _Invocation(NamedTuple):
@@ -116,18 +163,24 @@ class _Calls:
     kept in memory, for the calls that follow a lost response.
     """
 
-    def __init__(self, step: FunctionStep[Any, Any]) -> None:
+    def __init__(self, step: FunctionStep[Any, Any], needs_row: Callable[[], bool]) -> None:
         self._step, self._codec = step, codec_of(step.request)
         self._accepted: dict[tuple[str, str, bytes], bytes] = {}
         self._lock = threading.Lock()
-        self._relies_on_row = cache(partial(relies_on_row, step))
+        self._needs_row = needs_row
 
     def action(self, message: Message) -> _Invocation:
+        if is_builder(self._step):
+            return _Invocation((_decode(self._step.request, message, Reading.BUILD),), partial(self._response, None))
         step = current_step_or_none()  # Any step can serve as the compensation or lookup of another.
         is_action = step is None or step.direction is Direction.ACTION
         if step is not None and is_action and step.kind in {StepKind.COMPENSATABLE, StepKind.PIVOT}:
-            step.state.needs_row = self._relies_on_row
+            step.state.needs_row = self._needs_row
         request, accepted = self._request(message, Reading.ACTION if is_action else Reading.UNDO)
+        return _Invocation((request,), partial(self._response, accepted))
+
+    def replay(self, message: Message) -> _Invocation:
+        request, accepted = self._request(message, Reading.UNDO)
         return _Invocation((request,), partial(self._response, accepted))
 
     def lookup(self, message: Message) -> _Invocation:

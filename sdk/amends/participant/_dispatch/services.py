@@ -15,8 +15,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
 from amends._definition.descriptors import unknown_methods
-from amends._definition.functions import FunctionStep, Service
-from amends.participant._dispatch.functions import service_handler
+from amends._definition.functions import FunctionStep, MethodStep, Service
+from amends.participant._dispatch.functions import ServiceHandler, service_handler, services_in
 from amends.participant.errors import InvalidParticipantError
 
 
@@ -40,10 +40,11 @@ def read_servicer(servicer: object) -> list[ServedService]:
         InvalidParticipantError: it has no generated base class, lacks a method, or has an invalid annotation.
     """
     if isinstance(servicer, Service):
-        handlers = service_handler(servicer)
-        return [ServedService(descriptor=each, handlers=handlers) for each in servicer.descriptors]
+        return _function_services([servicer], service_handler(servicer))
     if isinstance(servicer, FunctionStep):
-        raise InvalidParticipantError(f"{servicer.name} is one step: give add() its Service, {servicer.service.name}")
+        whole = f"its Service, {servicer.service.name}"
+        whole = "an instance of its class" if isinstance(servicer, MethodStep) else whole
+        raise InvalidParticipantError(f"{servicer.name} is one step: give add() {whole}")
     if servicer is None:
         raise InvalidParticipantError("add() was given None: give it an instance of your servicer class")
     if isinstance(servicer, type):
@@ -51,6 +52,8 @@ def read_servicer(servicer: object) -> list[ServedService]:
             f"{servicer.__name__} is a class: give add() an instance of it, add({servicer.__name__}(...))"
         )
     served: dict[str, ServedService] = {}
+    if services := services_in(type(servicer)):
+        served = {each.name: each for each in _function_services(services, service_handler(servicer))}
     for base, register in _generated_bases(type(servicer)):
         service = _register(servicer, base, register)
         _check_handlers(servicer, base, service)
@@ -67,7 +70,17 @@ def read_servicer(servicer: object) -> list[ServedService]:
 
 def services_of_class(cls: type) -> list[ServedService]:
     """Return the services of a servicer class, to describe them. A generated class itself has none."""
-    return [_register(cls, base, register) for base, register in _generated_bases(cls) if base is not cls]
+    generated = [_register(cls, base, register) for base, register in _generated_bases(cls) if base is not cls]
+    return generated + described_services(services_in(cls))
+
+
+def described_services(services: Iterable[Service]) -> list[ServedService]:
+    """Return services without their handlers, which may need an instance or a database."""
+    return _function_services(services, ServiceHandler("", {}))
+
+
+def _function_services(services: Iterable[Service], handlers: grpc.GenericRpcHandler) -> list[ServedService]:
+    return [ServedService(descriptor=each, handlers=handlers) for service in services for each in service.descriptors]
 
 
 def descriptors_of(services: Iterable[ServedService]) -> descriptor_pb2.FileDescriptorSet:

@@ -1,8 +1,10 @@
 """Gives a function step's compensation the response that the barrier stored, if the coordinator never received it.
 
-The function takes the response as an argument, but only its body names the barrier's database. So:
+The function takes the response as an argument. `declared_barriers` reads it first. This module is the fallback for a
+service without `barrier=`, where only the functions' bodies name the barrier's database. So:
 
-1. If this process knows where the action's barrier is, it reads the response before it calls the function.
+1. If this process knows where the action's barrier is, it reads the response before it calls the function. To learn
+   that, it may replay the action up to its barrier, if the coordinator allows another attempt.
 2. Otherwise the function starts with None. If its barrier then finds a response, the barrier rolls back and exits the
    function, which starts again with that response.
 3. If the function may have skipped work on an unproven None, opened no barrier, and its step seems to use one, the call
@@ -17,6 +19,7 @@ import sys
 import threading
 from contextlib import suppress
 from functools import lru_cache, partial, wraps
+from types import NoneType
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -31,7 +34,15 @@ from amends._shared import headers
 from amends._shared.payloads.marks import attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
 from amends.participant._guards import Decided
-from amends.participant.context import ActionTarget, current_step
+from amends.participant.context import (
+    ActionTarget,
+    Direction,
+    StepContext,
+    StoredAction,
+    by_key,
+    current_step,
+    step_context,
+)
 from amends.participant.errors import NotDone, NotInStep, Rejected
 
 if TYPE_CHECKING:
@@ -40,7 +51,6 @@ if TYPE_CHECKING:
     from amends._definition.functions import FunctionStep
     from amends.participant._dispatch.handler_contexts import HandlerContext
     from amends.participant._guards import ActionReader
-    from amends.participant.context import StepContext
 
     Behaviour = Callable[[Any, Any], Any]  # Any: each handler's own request and context
     AsyncBehaviour = Callable[[Any, Any], Awaitable[Any]]
@@ -79,10 +89,11 @@ def servicer_relies_on_row(method: str, behaviour: Behaviour) -> bool:
 
 
 class StoredResponses:
-    """Wraps the action and the compensation of one step."""
+    """Wraps the action and the compensation of one step. `replay` calls the action with a compensation's request."""
 
-    def __init__(self, step: FunctionStep[Any, Any]) -> None:
-        self._step = step
+    def __init__(self, step: FunctionStep[Any, Any], replay: Behaviour, needs_row: Callable[[], bool]) -> None:
+        self._step, self._replay, self._needs_row = step, replay, needs_row
+        self._has_warned = False
         self._lock = threading.Lock()
         self._readers: dict[object, ActionReader | None] = {}  # None: that call opened no barrier
         self._latest: ActionReader | None = None
@@ -90,17 +101,17 @@ class StoredResponses:
 
     def action(self, behaviour: Behaviour) -> Behaviour:
         """Remember the barrier that each call opens."""
-        return _around(behaviour, self._act)
+        return behaviour if self._step.response is NoneType else around(behaviour, self._act)
 
     def compensation(self, behaviour: Behaviour) -> Behaviour:
         """Fill in a missing `action_response`."""
-        return _around(behaviour, self._compensate)
+        return around(behaviour, self._compensate)
 
     async def _act(self, behaviour: AsyncBehaviour, request: Any, context: HandlerContext) -> Any:
         try:
             return await behaviour(request, context)
         finally:
-            if (step := _served_step()) is not None:
+            if (step := served_step()) is not None:
                 with self._lock:
                     if (reader := step.state.action_reader) is not None:
                         self._varies |= self._latest is not None and self._latest.source != reader.source
@@ -110,9 +121,21 @@ class StoredResponses:
                         del self._readers[next(iter(self._readers))]
 
     async def _compensate(self, behaviour: AsyncBehaviour, both: Any, context: HandlerContext) -> Any:
-        step = _served_step()
-        if step is None or both.HasField("action_response") or step.action_target is not ActionTarget.SAME:
+        if (step := served_step()) is None:
             return await behaviour(both, context)
+        try:
+            if self._step.response is not NoneType and lacks_response(step, both):
+                return await self._compensate_unanswered(step, behaviour, both, context)
+            return await behaviour(both, context)
+        finally:
+            if step.state.guard is not None and "amends.http" in sys.modules and not self._needs_row():
+                self._warn("opens a barrier that amends did not foresee, so it may skip the undo of an unguarded send")
+
+    async def _compensate_unanswered(
+        self, step: StepContext, behaviour: AsyncBehaviour, both: Any, context: HandlerContext
+    ) -> Any:
+        if self._may_replay(step):
+            await self._replay_action(step, both, context)
         state, never_ran = step.state, await self._read_action(step)
         if not _has_found(step):
             state.restarts_with_action = self._needs_stored_action()
@@ -129,19 +152,53 @@ class StoredResponses:
                     skipped = result is not None and self._may_have_skipped(step, never_ran=never_ran)
                     return self._fail(context) if skipped else result
             state.restarts_with_action, state.writes = False, None  # This is like a new attempt.
-        return await behaviour(_completed(both, step), context)
+        return await behaviour(completed(both, step), context)
 
     def _needs_stored_action(self) -> bool:
         """Return whether a restart could give the function other values. A validated request is stored too."""
         codec = codec_of(self._step.request)
         return (codec is not None and codec.validates) or reads_last_argument(self._step.compensation_function)
 
+    def _reader(self, step: StepContext) -> ActionReader | None:
+        return self._readers.get(step.ledger_key_of_action) or (None if self._varies else self._latest)
+
+    def _may_replay(self, step: StepContext) -> bool:
+        """An action without a barrier would run in full, so only one that seems to have a barrier is replayed."""
+        assert step.state.served is not None
+        if not step.header(headers.MAY_REPLAY) or self._reader(step) or step.ledger_key_of_action in self._readers:
+            return False
+        is_same_kind = step.state.served.threaded != inspect.iscoroutinefunction(self._replay)
+        return is_same_kind and self._needs_stored_action() and may_use(self._step.function, _BARRIERS)
+
+    async def _replay_action(self, step: StepContext, both: Any, context: HandlerContext) -> None:
+        """Call the action under its own key. Its barrier exits it before the block, and `send` refuses a write."""
+        metadata = by_key(context.invocation_metadata() or ()) | {
+            headers.KEY: step.action_key or "",
+            headers.KEY_UUID: step.action_key_uuid or step.key_uuid,
+            headers.DIRECTION: Direction.ACTION.value,
+            headers.ATTEMPT: str(step.attempt + 1),
+            headers.REPLAY: "1",
+        }
+        for name in (headers.ACTION_KEY, headers.ACTION_KEY_UUID, headers.ACTION_TARGET, headers.MAY_REPLAY):
+            metadata.pop(name, None)
+        replay = StepContext(metadata, step.remaining)
+        state = replay.state
+        state.served, state.thread_id = step.state.served, step.state.thread_id
+        state.restarts_with_action = state.forbids_remote_writes = state.marks_attached = True
+        request = _with_marks(_copy(both), step).action_request
+        with suppress(Decided, NotDone, Exception), step_context(replay):  # The compensation runs in any case.
+            result = self.action(self._replay)(request, context)
+            response = await result if inspect.iscoroutine(result) else result
+            # The action took a path without its barrier, so this response is the one to undo.
+            method = f"{self._step.service.name}/{self._step.rpc}"
+            step.state.stored_action = StoredAction(method, response.SerializeToString())
+
     async def _read_action(self, step: StepContext) -> bool | None:
         """Set the step's `stored_action` if there is one. Return whether the action has not happened and never will.
 
         Return None if the barrier cannot be asked.
         """
-        reader = self._readers.get(step.ledger_key_of_action) or (None if self._varies else self._latest)
+        reader = self._reader(step)
         assert step.state.served is not None
         if reader is None or reader.threaded != step.state.served.threaded:
             return None
@@ -156,9 +213,13 @@ class StoredResponses:
         function = self._step.compensation_function
         if never_ran or step.state.guard is not None or function is None:
             return False
-        return self._may_have_barrier(step, never_ran=never_ran) and may_skip_on_none(
-            function, partial(may_use_through, function, _BARRIERS)
-        )
+        if not self._may_have_barrier(step, never_ran=never_ran):
+            return False
+        if may_skip_on_none(function, partial(may_use_through, function, _BARRIERS)):
+            return True
+        if self._needs_stored_action():
+            self._warn("got None and opened no barrier, so it may have left the action's work in place")
+        return False
 
     def _may_have_barrier(self, step: StepContext, *, never_ran: bool | None) -> bool:
         if may_use(self._step.compensation_function, _BARRIERS):
@@ -177,14 +238,35 @@ class StoredResponses:
     def _fail(self, context: HandlerContext) -> None:
         text = (
             f"the compensation of {self._step.name} got None and returned without opening its barrier, but the action "
-            "may have happened: test the response inside the barrier's block"
+            f"may have happened: {self._advice()}"
         )
-        log.error("%s", text)
-        context.set_code(grpc.StatusCode.INTERNAL)
-        context.set_details(text)
+        fail(context, grpc.StatusCode.INTERNAL, text)
+
+    def _warn(self, problem: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("the compensation of %s %s: %s. This is logged once", self._step.name, problem, self._advice())
+
+    def _advice(self) -> str:
+        return (
+            f'declare Service("{self._step.service.name}", barrier=sessions), or barrier=amends.django.Database(), or '
+            "barrier=False if it has none"
+        )
 
 
-def _around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], Coroutine[Any, Any, Any]]) -> Behaviour:
+def fail(context: HandlerContext, code: grpc.StatusCode, text: str) -> None:
+    """End a call with a status that leaves its outcome unknown."""
+    log.error("%s", text)
+    context.set_code(code)
+    context.set_details(text)
+
+
+def lacks_response(step: StepContext, both: Any) -> bool:
+    """Return whether a compensation came without a response that this participant's barrier may have."""
+    return not both.HasField("action_response") and step.action_target is ActionTarget.SAME
+
+
+def around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], Coroutine[Any, Any, Any]]) -> Behaviour:
     """Apply an async wrapper to a sync or async handler, which keeps its kind."""
 
     async def on_loop(request: Any, context: Any) -> Any:
@@ -200,7 +282,8 @@ def _around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], 
     return on_loop if inspect.iscoroutinefunction(behaviour) else in_thread
 
 
-def _served_step() -> StepContext | None:
+def served_step() -> StepContext | None:
+    """Return the current step, unless a test calls the handler directly."""
     with suppress(NotInStep):
         if (step := current_step()).state.served is not None:
             return step
@@ -216,12 +299,17 @@ def _copy(both: Any) -> Any:
     return both.FromString(both.SerializeToString())
 
 
-def _completed(both: Any, step: StepContext) -> Any:
+def _with_marks(both: Any, step: StepContext) -> Any:
+    if header := step.header(headers.MARKS):
+        attach(both, table_in_header(header))
+    return both
+
+
+def completed(both: Any, step: StepContext) -> Any:
     """Build the request that the coordinator would have sent with the response."""
     assert step.state.stored_action is not None
     response, accepted = split_accepted_request(step.state.stored_action.response, both.action_response.DESCRIPTOR)
-    if header := step.header(headers.MARKS):
-        attach(both, table_in_header(header))
+    _with_marks(both, step)
     step.state.marks_attached = True
     both.action_response.SetInParent()
     both.action_response.MergeFromString(response)

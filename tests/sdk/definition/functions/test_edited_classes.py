@@ -352,7 +352,7 @@ def test_a_client_repeats_a_step_with_an_edited_class(edit):
     first, same, different = edit
     stage, edited = Stage(), Stage()
     old, new = stage.step("pay", type(first), undo=True), edited.step("pay", type(same), undo=True)
-    # One process cannot have two versions of a service, so the two share a former name instead.
+    # One server cannot have two versions of a service, so the two share a former name instead.
     stage.service.aliases = edited.service.aliases = (f"former.Service{next(numbers)}",)
 
     async def scenario(rehearsal):
@@ -367,7 +367,7 @@ def test_a_client_repeats_a_step_with_an_edited_class(edit):
                     await saga.call("again", new, each)
             await saga.commit()
 
-    assert old.method != new.method  # This derives the descriptors, which keep the alias.
+    assert stage.service.descriptor != edited.service.descriptor  # The derived descriptors keep the alias.
     stage.service.aliases = edited.service.aliases = ()
     rehearse(scenario, stage.service, edited.service)
     assert (stage.calls, edited.calls) == ([("pay", first)], [("pay", same)])

@@ -124,14 +124,16 @@ def test_unsupported_type_is_refused_by_name(hint):
         message_class(version(("extras", hint)))
 
 
-def test_recursive_unresolved_and_redefined_classes_are_refused():
+def test_recursive_and_unresolved_classes_are_refused():
     with pytest.raises(DefinitionError, match="Tree contains itself"):
         message_class(Tree)
     with pytest.raises(DefinitionError, match="'Missing' is not defined"):
         message_class(version(("a", "Missing")))
+
+
+def test_a_redefined_class_gets_another_message_only_if_it_was_edited():
     assert message_class(make_dataclass("Twin", [("a", int)])) is message_class(make_dataclass("Twin", [("a", int)]))
-    with pytest.raises(DefinitionError, match="dataclass Twin"):
-        message_class(make_dataclass("Twin", [("b", int)]))
+    assert list(message_class(make_dataclass("Twin", [("b", int)])).DESCRIPTOR.fields_by_name) == ["b"]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,279 @@
+"""With `Service(barrier=)`, no refactoring of a compensation changes what it gets after a lost reply (S4).
+
+Without it, the SDK replays the action where the coordinator allows that.
+"""
+
+import logging
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+from sqlalchemy import NullPool, create_engine, event
+from sqlalchemy.ext.asyncio import async_sessionmaker
+from sqlalchemy.orm import sessionmaker
+
+import amends.django
+from amends import Compensated, DefinitionError, InvalidParticipantError, Retry, Saga, Service, barrier, current_step
+from amends.participant import service_handler
+from amends.participant._dispatch import stored_responses
+from amends.testing import Rehearsal, run
+from tests.support.barrier.django_rig import django_rig_at
+from tests.support.barrier.function_steps import STEP, Held, Seat, process
+from tests.support.barrier.stage import Step, make_tables, rig_at
+
+pytestmark = pytest.mark.conformance
+
+REPLAYABLE = Step(saga_id="s-1", headers=(("amends-may-replay", "1"),))
+UNDONE = []
+
+
+@pytest.fixture(autouse=True)
+def nothing_undone():
+    UNDONE.clear()
+
+
+@pytest.fixture
+def uninspected(monkeypatch):
+    for name in ("may_use", "may_use_through", "may_skip_on_none", "reads_last_argument"):
+        monkeypatch.setattr(stored_responses, name, None)
+
+
+@pytest.fixture
+def sessions(sqlite_url):
+    return sessionmaker(create_engine(sqlite_url, poolclass=NullPool))
+
+
+@pytest.fixture(
+    params=[
+        *(f"sqlite-{each}" for each in ("transaction-sync", "transaction-async", "effect-async")),
+        *(f"sqlite-{each}-django" for each in ("atomic-sync", "effect-async")),
+        *(
+            pytest.param(f"postgresql-{each}", marks=pytest.mark.slow)
+            for each in ("transaction-async", "atomic-sync-django")
+        ),
+    ]
+)
+async def case(request):
+    database, form, kind, *django = request.param.split("-")
+    url = request.getfixturevalue("sqlite_url" if database == "sqlite" else "empty_postgres")
+    async with django_rig_at(url) if django else rig_at(url, plain=kind == "sync") as rig:
+        yield SimpleNamespace(
+            block=partial(getattr(amends.django if django else barrier, form), rig.sessions),
+            declared=amends.django.Database(rig.sessions) if django else rig.sessions,
+            sync=kind == "sync",
+        )
+
+
+def log_skip(key):
+    logging.getLogger(__name__).info("nothing to undo for %s", key)
+
+
+def skips_through_a_helper(request, held):
+    if held is None:
+        log_skip(current_step().action_key)
+        return
+    UNDONE.append(held)
+
+
+def undoes_by_key(request, held):
+    UNDONE.append(held or current_step().action_key)
+
+
+def seats(case, undo, **options):
+    """Return a service whose compensation calls `undo` and opens no barrier."""
+    service, block = Service("declared.Seats", **options), case.block
+
+    def hold(request: Seat) -> Held:
+        with block():
+            return Held(7)
+
+    async def hold_async(request: Seat) -> Held:
+        async with block():
+            return Held(7)
+
+    async def undo_async(request, held):
+        undo(request, held)
+
+    hold_async.__name__ = "hold"
+    service.step(hold if case.sync else hold_async).compensate(undo if case.sync else undo_async)
+    return service
+
+
+async def with_restarts(service, *directions, step=STEP):
+    """Make each call in a process that remembers nothing. Return the last status."""
+    status = ""
+    for direction in directions:
+        async with process(service, Seat("a")) as call:
+            status = await call(direction, step)
+    return status
+
+
+@pytest.mark.parametrize("undo", [skips_through_a_helper, undoes_by_key])
+async def test_compensation_gets_the_stored_response_after_a_restart(case, undo, uninspected):
+    assert await with_restarts(seats(case, undo, barrier=case.declared), "action", "compensation") == "OK"
+    assert [Held(7)] == UNDONE
+
+
+async def test_none_means_that_the_action_will_never_run(case, uninspected):
+    service = seats(case, undoes_by_key, barrier=case.declared)
+    assert "will never run" in await with_restarts(service, "compensation", "action")
+    assert UNDONE == ["s-1/do/action"]
+
+
+async def test_compensation_is_called_once_and_its_block_runs_once(sessions, uninspected):
+    service, started = Service("declared.Once", barrier=sessions), []
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        with barrier.transaction(sessions):
+            return Held(7)
+
+    @hold.compensate
+    def release(request: Seat, held: Held | None) -> None:
+        started.append(held)
+        with barrier.transaction(sessions):
+            UNDONE.append(held)
+
+    assert await with_restarts(service, "action", "compensation", "compensation") == "OK"
+    assert (started, UNDONE) == ([Held(7)] * 2, [Held(7)])
+
+
+async def test_async_compensation_reads_a_sync_sessionmaker(sessions):
+    service = Service("declared.Mixed", barrier=sessions)
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        with barrier.transaction(sessions):
+            return Held(7)
+
+    @hold.compensate
+    async def release(request: Seat, held: Held | None) -> None:
+        UNDONE.append(held)
+
+    assert await with_restarts(service, "action", "compensation") == "OK"
+    assert [Held(7)] == UNDONE
+
+
+async def test_unreadable_database_fails_the_call_without_running_the_compensation(tmp_path):
+    no_tables = sessionmaker(create_engine(f"sqlite:///{tmp_path / 'empty.sqlite3'}", poolclass=NullPool))
+    service = seats(SimpleNamespace(block=None, sync=True), undoes_by_key, barrier=no_tables)
+    assert await with_restarts(service, "compensation") != "OK"
+    assert UNDONE == []
+
+
+@pytest.mark.parametrize("declared", ["another database", "none", "another factory"])
+async def test_barrier_opens_only_in_the_declared_database(sessions, sqlite_url, tmp_path, caplog, declared):
+    url = sqlite_url if declared == "another factory" else f"sqlite:///{tmp_path / 'other.sqlite3'}"
+    engine = create_engine(url, poolclass=NullPool)
+    make_tables(engine)
+    case = SimpleNamespace(block=partial(barrier.transaction, sessions), sync=True)
+    service = seats(case, undoes_by_key, barrier=declared != "none" and sessionmaker(engine))
+    status = await with_restarts(service, "action")
+    is_wrong = declared != "another factory"
+    assert (status != "OK", "correct the declaration" in caplog.text) == (is_wrong, is_wrong)
+
+
+async def test_service_without_a_barrier_is_not_inspected(uninspected):
+    service = Service("declared.Plain", barrier=False)
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        return Held(7)
+
+    hold.compensate(undoes_by_key)
+    assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
+    assert UNDONE == ["s-1/do/action"]
+
+
+@pytest.mark.parametrize("wrong", [True, "default", create_engine("sqlite://"), barrier, amends.django.Database])
+def test_barrier_must_name_a_database(wrong):
+    with pytest.raises(DefinitionError, match="barrier must be a sessionmaker"):
+        Service("declared.Wrong", barrier=wrong)
+
+
+def test_sync_compensation_cannot_read_an_async_sessionmaker():
+    service = seats(SimpleNamespace(block=None, sync=True), undoes_by_key, barrier=async_sessionmaker())
+    with pytest.raises(InvalidParticipantError, match="make it `async def`"):
+        service_handler(service)
+
+
+def undeclared(sessions, undo):
+    """Return a service, and a list that gains an item each time the action's block runs."""
+    service, held = Service("undeclared.Seats"), []
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        with barrier.transaction(sessions):
+            held.append(request)
+            return Held(7)
+
+    hold.compensate(undo)
+    return service, held
+
+
+@pytest.mark.parametrize("undo", [skips_through_a_helper, undoes_by_key])
+async def test_replay_finds_an_undeclared_barrier(sessions, undo):
+    service, held = undeclared(sessions, undo)
+    assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
+    assert (held, UNDONE) == ([Seat("a")], [Held(7)])
+
+
+async def test_replay_never_runs_the_block(sessions):
+    service, held = undeclared(sessions, skips_through_a_helper)
+    assert "will never run" in await with_restarts(service, "compensation", "action", step=REPLAYABLE)
+    assert (held, UNDONE) == ([], [])
+
+
+async def test_action_without_a_barrier_is_not_replayed():
+    service, held = Service("undeclared.Plain"), []
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        held.append(request)
+        return Held(7)
+
+    hold.compensate(undoes_by_key)
+    assert await with_restarts(service, "compensation", step=REPLAYABLE) == "OK"
+    assert (held, UNDONE) == ([], ["s-1/do/action"])
+
+
+async def test_without_a_replay_the_log_names_the_declaration(sessions, caplog):
+    service, _ = undeclared(sessions, skips_through_a_helper)
+    assert await with_restarts(service, "action", "compensation") == "OK"
+    assert 'declare Service("undeclared.Seats", barrier=sessions)' in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("is_declared", "at_most_once", "expected"),
+    [(True, True, [Held(7)]), (True, False, [Held(7)]), (False, False, [Held(7)]), (False, True, [])],
+)
+def test_saga_releases_the_seat_after_a_lost_reply(sessions, monkeypatch, is_declared, at_most_once, expected):
+    """The action commits and then fails. The coordinator never allows a replay of an `at_most_once` step."""
+    service, calls = Service("declared.Sagas", barrier=sessions if is_declared else None), []
+    compensate = stored_responses.StoredResponses._compensate
+
+    def after_a_restart(self, *arguments):
+        self._readers, self._latest = {}, None
+        return compensate(self, *arguments)
+
+    monkeypatch.setattr(stored_responses.StoredResponses, "_compensate", after_a_restart)
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        calls.append(request)
+        with barrier.transaction(sessions) as session:
+            event.listen(session, "after_commit", lambda _: 1 / 0)
+            return Held(7)
+
+    hold.compensate(skips_through_a_helper)
+    saga = Saga("seat", input=Seat)
+    options = {"at_most_once": True} if at_most_once else {"retry": Retry(maximum_attempts=1)}
+    saga.step("hold", hold(saga.input), **options)
+
+    async def main():
+        async with Rehearsal({"seats": [service]}) as rehearsal:
+            assert isinstance(await rehearsal.run(saga, Seat("a")), Compensated)
+
+    run(main)
+    assert expected == UNDONE
+    assert len(calls) == (1 if is_declared or at_most_once else 2)
