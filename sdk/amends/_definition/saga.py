@@ -43,6 +43,9 @@ Req = TypeVar("Req")
 Res = TypeVar("Res")
 Item = TypeVar("Item")
 
+declared_outputs: dict[str, set[type[Message] | None]] = {}
+"""The output types of this process's sagas, by name, for the comparison with the sagas that are running."""
+
 
 class CompensationFailurePolicy(Enum):
     """What happens to the remaining compensations when one becomes a dead letter."""
@@ -125,6 +128,8 @@ class Saga(Generic[In, Out]):
         self._steps: list[Step[Any, Any]] = []
         self._scope = Scope(name)
         self._built: _CachedDefinition | None = None
+        if type(self) is Saga:  # The steps of a client-driven saga are built with a subclass.
+            declared_outputs.setdefault(name, set()).add(self.output_type)
 
     def __repr__(self) -> str:
         return f"<saga {self.name!r}: {', '.join(step.name for step in self._steps) or 'no steps yet'}>"

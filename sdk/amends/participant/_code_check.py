@@ -7,11 +7,20 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from amends._definition.descriptors import descriptor_of, descriptor_set
+from amends._definition.saga import declared_outputs
+from amends._definition.waits import declaring_sagas
+from amends._shared.formats import cut
+from amends._shared.payloads.rules import class_rules
 from amends.errors import CredentialsError
 from amends.v1.registry_service_pb2 import ListIncompatibilitiesRequest
 
 if TYPE_CHECKING:
-    from amends.v1.registry_service_pb2 import RegisterParticipantRequest
+    from collections.abc import Iterable
+
+    from google.protobuf.descriptor import FileDescriptor
+
+    from amends.v1.registry_service_pb2 import Incompatibility, RegisterParticipantRequest
     from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 
 log = logging.getLogger("amends.participant")
@@ -24,6 +33,7 @@ async def log_incompatibilities(registry: RegistryServiceStub, code: RegisterPar
     request = ListIncompatibilitiesRequest(
         name=code.name, services=code.services, descriptors=code.descriptors, payload_classes=code.payload_classes
     )
+    add_declared_sagas(request)
     try:
         response = await registry.ListIncompatibilities(request, timeout=CHECK_TIMEOUT_S)
     except (grpc.aio.AioRpcError, CredentialsError) as error:
@@ -31,5 +41,31 @@ async def log_incompatibilities(registry: RegistryServiceStub, code: RegisterPar
         if cause != "UNIMPLEMENTED":  # an older coordinator
             log.warning("participant %s could not compare its code with the unfinished sagas: %s", code.name, cause)
         return
-    for each in response.incompatibilities:
-        log.warning("%s", each.description)
+    for line in finding_lines(response.incompatibilities):
+        log.warning("%s", line)
+
+
+def add_declared_sagas(request: ListIncompatibilitiesRequest) -> None:
+    """Describe every `Saga` that this process has created.
+
+    Sagas may share a name. The code can then send the signals of each, and which output it reads is unknown.
+    """
+    files: list[FileDescriptor] = []
+    for name, outputs in declared_outputs.copy().items():
+        saga, (output, *others) = request.sagas[name], outputs.copy()
+        if output is not None and not others and class_rules(kind := descriptor_of(output)) is not None:
+            saga.output_type = kind.full_name
+            files.append(kind.file)
+    for (step, _), names in declaring_sagas.copy().items():
+        for name in names.copy():
+            request.sagas[name].signal_steps.append(step)
+    request.output_descriptors.CopyFrom(descriptor_set(files))
+
+
+def finding_lines(findings: Iterable[Incompatibility]) -> list[str]:
+    """Return one line for each reason, which starts with all the steps that it affects."""
+    places: dict[str, list[str]] = {}
+    for each in findings:
+        place, _, reason = cut(each.description, 2_048).partition(": ")
+        places.setdefault(reason, []).append(place)
+    return [f"{'; '.join(steps)}: {reason}" for reason, steps in places.items()]

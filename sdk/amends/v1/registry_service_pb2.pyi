@@ -482,10 +482,33 @@ class ListIncompatibilitiesRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class SagasEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___DeclaredSaga: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___DeclaredSaga | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     DESCRIPTORS_FIELD_NUMBER: _builtins.int
     PAYLOAD_CLASSES_FIELD_NUMBER: _builtins.int
+    SAGAS_FIELD_NUMBER: _builtins.int
+    OUTPUT_DESCRIPTORS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The participant that will run the code. Empty: those that have had one of `services`, or else the embedded one."""
     @_builtins.property
@@ -500,6 +523,16 @@ class ListIncompatibilitiesRequest(_message.Message):
     def payload_classes(self) -> Global___PayloadClasses:
         """What the code's Python classes declare. Optional."""
 
+    @_builtins.property
+    def sagas(self) -> _containers.MessageMap[_builtins.str, Global___DeclaredSaga]:
+        """The sagas that the code declares, by definition name. Optional. A caller without the viewer role needs the
+        `definitions` grant for a saga, or that saga is ignored.
+        """
+
+    @_builtins.property
+    def output_descriptors(self) -> _descriptor_pb2.FileDescriptorSet:
+        """The files of the output types in `sagas` and all their imports, at most 1 MiB."""
+
     def __init__(
         self,
         *,
@@ -507,14 +540,44 @@ class ListIncompatibilitiesRequest(_message.Message):
         services: _abc.Iterable[_builtins.str] | None = ...,
         descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
         payload_classes: Global___PayloadClasses | None = ...,
+        sagas: _abc.Mapping[_builtins.str, Global___DeclaredSaga] | None = ...,
+        output_descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "payload_classes", b"payload_classes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "output_descriptors", b"output_descriptors", "payload_classes", b"payload_classes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "name", b"name", "payload_classes", b"payload_classes", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "name", b"name", "output_descriptors", b"output_descriptors", "payload_classes", b"payload_classes", "sagas", b"sagas", "services", b"services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListIncompatibilitiesRequest: _TypeAlias = ListIncompatibilitiesRequest  # noqa: Y015
+
+@_typing.final
+class DeclaredSaga(_message.Message):
+    """What a client's code sends to the running sagas of one definition, and reads from them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIGNAL_STEPS_FIELD_NUMBER: _builtins.int
+    OUTPUT_TYPE_FIELD_NUMBER: _builtins.int
+    output_type: _builtins.str
+    """Full name of the output's message type. Empty: the output is not compared."""
+    @_builtins.property
+    def signal_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the steps that wait for a signal."""
+
+    def __init__(
+        self,
+        *,
+        signal_steps: _abc.Iterable[_builtins.str] | None = ...,
+        output_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["output_type", b"output_type", "signal_steps", b"signal_steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeclaredSaga: _TypeAlias = DeclaredSaga  # noqa: Y015
 
 @_typing.final
 class ListIncompatibilitiesResponse(_message.Message):
@@ -542,7 +605,7 @@ Global___ListIncompatibilitiesResponse: _TypeAlias = ListIncompatibilitiesRespon
 
 @_typing.final
 class Incompatibility(_message.Message):
-    """One reason why code may be unable to serve a step of unfinished sagas."""
+    """One reason why code may be unable to serve a step, or read the output, of unfinished sagas."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -554,11 +617,13 @@ class Incompatibility(_message.Message):
     definition_name: _builtins.str
     """The name of the sagas' definition."""
     step: _builtins.str
-    """The step's name. For client-driven sagas, the method that it calls."""
+    """The step's name. For client-driven sagas, the method that it calls. Empty: the finding is about the output."""
     field: _builtins.str
-    """"Class.field", or the class whose validators have changed. Empty: the code lacks a method of the step."""
+    """"Class.field", or the class whose validators have changed. Empty: the code lacks a method or the signal of the
+    step, or has another type for a whole message.
+    """
     saga_count: _builtins.int
-    """How many sagas may still make the call. Their values are not read, so fewer may be affected."""
+    """How many sagas may still need it. Their values are not read, so fewer may be affected."""
     description: _builtins.str
     """One line with all of the above, and the remedy."""
     def __init__(

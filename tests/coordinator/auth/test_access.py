@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import aclosing
+from datetime import timedelta
 
 import grpc
 import pytest
@@ -107,6 +108,22 @@ async def test_participant_checks_only_its_own_code(secured):
         assert not (await check(ListIncompatibilitiesRequest(name="vault", **code))).incompatibilities
         await assert_denied(check(ListIncompatibilitiesRequest(name="payments", **code)), "`participants` grant")
         await assert_denied(check(ListIncompatibilitiesRequest(**code)), "--participant")
+
+
+async def test_check_compares_only_the_sagas_that_the_caller_may_see(secured):
+    code = {"name": "vault", "services": [SERVICE], "descriptors": store.definition().descriptors}
+    sagas = {"store-later": {"signal_steps": ["consent"]}}
+    later = Saga("store-later", input=StoreRequest)
+    later.wait_for("approval", StoreRequest, timeout=timedelta(minutes=10))
+    async with secured.client("shop") as client:
+        await client.start(later, INPUT)
+    for token, steps in {"viewer": ["approval"], "vault": []}.items():
+        async with secured.channel(token) as channel:
+            check = RegistryServiceStub(channel).ListIncompatibilities
+            response = await check(ListIncompatibilitiesRequest(sagas=sagas, **code))
+            assert [each.step for each in response.incompatibilities] == steps
+            with pytest.raises(grpc.RpcError, match="output_descriptors"):
+                await check(ListIncompatibilitiesRequest(sagas={"store": {"output_type": "no.Such"}}, **code))
 
 
 async def test_audit_log_names_the_principal(secured):

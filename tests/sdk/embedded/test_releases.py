@@ -3,9 +3,11 @@
 import asyncio
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -63,6 +65,33 @@ def test_check_and_start_up_report_the_same_findings(url, caplog):
             client.handle(till.pay, saga_id).wait(BOUND)
         result = CliRunner().invoke(app, ["check", till.__name__, "--against", url, "--json"])
     assert (result.exit_code, json.loads(result.stdout)["findings"]) == (0, [])
+
+
+def test_check_and_start_up_name_exactly_the_sagas_whose_client_fails(tmp_path):
+    module, url = "tests.sdk.embedded.client_edits", f"sqlite:///{tmp_path}/sagas.db"
+
+    def run(release, *command):
+        env = os.environ | {"RELEASE": release}
+        return subprocess.run(command, env=env, capture_output=True, text=True, timeout=300, check=False)
+
+    def named(text):
+        return set(re.findall(r"definition (?:client:)?(\w+), [^:]+ 1 unfinished saga", text))
+
+    old = run("old", sys.executable, "-m", module, url)
+    assert (old.returncode, old.stdout) == (0, ""), old.stderr
+    check = run("new", Path(sys.executable).with_name("amends"), "check", module, "--against", url)
+    new = run("new", sys.executable, "-m", module, url)
+    assert (check.returncode, new.returncode) == (1, 0), check.stderr + new.stderr
+    failed = {line.split()[0] for line in new.stdout.splitlines()}
+    assert named(check.stdout) == named(new.stderr) == failed
+    assert failed == {
+        "renamed",
+        "returned_before",
+        "request_default",
+        "request_null",
+        "response_dropped",
+        *(f"{kind}_{edit}" for kind in ("output", "response") for edit in ("required", "replaced", "retyped", "added")),
+    }
 
 
 def test_field_that_is_removed_with_the_upgrade_of_amends_is_not_lost(url, tmp_path, caplog):

@@ -7,11 +7,13 @@ from datetime import timedelta
 import grpc
 import pytest
 
-from amends import ParticipantServer, SagaClient
+from amends import ParticipantServer, Saga, SagaClient
 from amends._definition.payloads.declarations import payload_classes
+from amends.participant._code_check import add_declared_sagas, finding_lines
 from amends.participant._dispatch.services import files_of
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,
+    Incompatibility,
     ListIncompatibilitiesRequest,
     RegisterParticipantRequest,
 )
@@ -167,6 +169,26 @@ async def test_only_a_rule_that_may_refuse_a_stored_value_is_reported(line, edit
         for edited, field in edits.items():
             expected = {f"order ship {field} 1"} if field else set()
             assert await findings(address, old, line=edited, is_model=True) == expected, edited
+
+
+def test_findings_with_one_reason_share_a_line():
+    texts = ["step a, 2 sagas: this code lacks x", "step a, 2 sagas: this code lacks y", "step b: this code lacks x"]
+    assert finding_lines(Incompatibility(description=each) for each in texts) == [
+        "step a, 2 sagas; step b: this code lacks x",
+        "step a, 2 sagas: this code lacks y",
+    ]
+
+
+def test_sagas_with_one_name_keep_every_signal_and_have_no_known_output():
+    code = version().module
+
+    def declared(step, output):
+        Saga("shared-name", input=code.Order, output=output).wait_for(step, code.Line, timeout=timedelta(minutes=1))
+        add_declared_sagas(request := ListIncompatibilitiesRequest())
+        return list(request.sagas["shared-name"].signal_steps), request.sagas["shared-name"].output_type
+
+    assert declared("approval", code.Receipt) == (["approval"], f"{code.__name__}.Receipt")
+    assert declared("consent", code.Line) == (["approval", "consent"], "")
 
 
 async def test_check_asks_for_an_unclear_participant_and_refuses_a_mistyped_one():

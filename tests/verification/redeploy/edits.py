@@ -84,6 +84,13 @@ FIELDS = {
     "add_required_field": Edit(
         member("address: Address", "buyer: str") | argument('"cents": 500', '"buyer": "b-1"'), "buyer", breaks=True
     ),
+    "add_required_output_field": Edit(
+        member("receipt_id: str", "total: int")
+        | argument('receipt_id="r-9"', "total=500")
+        | argument("receipt_id=paid.response.receipt_id", "total=paid.response.total"),
+        "total",
+        breaks=True,
+    ),
     "remove_field": Edit(NO_NOTE, "note", breaks=True, is_optional=True),
     "remove_field_declared": Edit(NO_NOTE | {NOTE: '__amends_removed__ = ("note",)'}, dropped=("note",)),
     "remove_response_field": Edit(NO_SHELF, "shelf", breaks=True),
@@ -134,6 +141,7 @@ STEPS = {
         }
     ),
     "rename_step_and_compensation": Edit({'"pay"': '"collect"', "release_item": "put_back"}),
+    "rename_wait": Edit({'wait_for("approval"': 'wait_for("consent"'}, "wait_for", breaks=True),
     "rename_function": Edit({"charge_card": "charge_card_now"}, "chargecard", breaks=True),
     "rename_function_declared": Edit(
         {"reserve_item": "hold_item", "@stock.step": '@stock.step(aliases=["reserve_item"])'}, "holditem"

@@ -30,7 +30,7 @@ from amends_coordinator.definitions.errors import listing
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
@@ -52,7 +52,12 @@ class Kind(Enum):
     UNKNOWN = 'lacks the field {field} (to drop its values, declare __amends_removed__ = ("{name}",) in {owner})'
     REMOVED = "declares the field {field} as removed"
     RETYPED = "has another type for the field {field}"
+    REPLACED = "lacks the field {field} and has a new one (remove and add fields in separate releases)"
     REQUIRED = "requires the field {field}, which the payload lacks (give it a constant default)"
+    COMPUTED = (
+        "computes the default of the field {field}, which the payload lacks (give it a constant default; "
+        "write a Pydantic model as Field(default_factory=lambda: Model(...)))"
+    )
     NOT_NULLABLE = "does not accept None in the field {field}"
     MEMBER = "lacks the union member {name} of the field {field}"
     VALUES = "lacks the values {choices} of the field {field}"
@@ -101,7 +106,7 @@ class Difference(NamedTuple):
         match self.kind:
             case Kind.UNKNOWN | Kind.RETYPED | Kind.MEMBER:
                 return self.is_sent(holder) and not has_default(holder, field, marks_of(holder))
-            case Kind.REQUIRED:
+            case Kind.REQUIRED | Kind.COMPUTED:
                 return _absence(holder, field) is Absence.OMITTED
             case Kind.NOT_NULLABLE:
                 return self.is_sent(holder) and _absence(holder, field) is Absence.NULL
@@ -109,7 +114,7 @@ class Difference(NamedTuple):
                 return not self.choices.isdisjoint(map(str, values_of(holder, field)))
             case Kind.KEYS:
                 return not self.choices.isdisjoint(map(str, getattr(holder, field.name)))
-            case Kind.REMOVED | Kind.NOT_RETURNED:
+            case Kind.REMOVED | Kind.REPLACED | Kind.NOT_RETURNED:
                 return False
 
 
@@ -138,13 +143,34 @@ def class_pairs(written: Descriptor, read: Descriptor) -> Iterator[ClassPair]:
 def request_differences(written: Descriptor, code: Code, method: str, *, is_action: bool) -> Iterator[Difference]:
     """Compare the type that a request was written with to the one that `code` reads it with."""
     signature = code.signatures.get(method)
-    no_default = (PayloadField.DEFAULT_UNSPECIFIED, *([PayloadField.DEFAULT_COMPUTED] if is_action else []))
     for pair in class_pairs(written, signature.input_type) if signature else ():
-        for field in pair.written.fields if class_rules(pair.written) else ():
-            yield from _field_differences((*pair.written_path, field), pair.read, code)
-        for field in pair.read.fields if payload_form(pair.read) != UNION else ():
-            if field.number not in pair.written.fields_by_number and rule_of(field).default_kind in no_default:
-                yield Difference(Kind.REQUIRED, (*pair.read_path, field))
+        yield from _pair_differences(pair, code.declared(pair.read).removed_fields, is_action=is_action)
+
+
+def refused_differences(written: Descriptor, read: Descriptor) -> Iterator[Difference]:
+    """Yield what a client refuses to read. It drops an unknown field, unless the payload also lacks one of its own."""
+    for pair in class_pairs(written, read):
+        lacks_field = any(each.number not in pair.written.fields_by_number for each in pair.read.fields)
+        for each in _pair_differences(pair, (), is_action=False):
+            if each.kind is not Kind.UNKNOWN:
+                yield each
+            elif lacks_field:
+                yield Difference(Kind.REPLACED, each.path)
+
+
+def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
+    """Yield each field whose constant default differs, as "Class.field"."""
+    for pair in class_pairs(written, read):
+        for own in pair.read.fields:
+            if (field := pair.written.fields_by_number.get(own.number)) is None:
+                continue
+            theirs, ours = rule_of(field), rule_of(own)
+            # The bytes of an object also change when its class gains a field.
+            is_object = (inner := value_field(own).message_type) is not None and class_rules(inner) is not None
+            has_other_value = not is_object and theirs.default_value != ours.default_value
+            is_constant = theirs.default_kind in _CONSTANT_DEFAULTS and ours.default_kind in _CONSTANT_DEFAULTS
+            if is_constant and (theirs.default_kind != ours.default_kind or has_other_value):
+                yield field_name(own)
 
 
 def response_difference(path: Path, code: Code, method: str, *, accepts_default: bool) -> Difference | None:
@@ -169,7 +195,19 @@ def response_difference(path: Path, code: Code, method: str, *, accepts_default:
     return None
 
 
-def _field_differences(path: Path, read: Descriptor, code: Code) -> Iterator[Difference]:
+def _pair_differences(pair: ClassPair, removed: Container[str], *, is_action: bool) -> Iterator[Difference]:
+    for field in pair.written.fields if class_rules(pair.written) else ():
+        yield from _field_differences((*pair.written_path, field), pair.read, removed)
+    for field in pair.read.fields if payload_form(pair.read) != UNION else ():
+        if field.number not in pair.written.fields_by_number:
+            default, path = rule_of(field).default_kind, (*pair.read_path, field)
+            if default == PayloadField.DEFAULT_UNSPECIFIED:
+                yield Difference(Kind.REQUIRED, path)
+            elif default == PayloadField.DEFAULT_COMPUTED and is_action:
+                yield Difference(Kind.COMPUTED, path)
+
+
+def _field_differences(path: Path, read: Descriptor, removed: Container[str]) -> Iterator[Difference]:
     field = path[-1]
     if (own := read.fields_by_number.get(field.number)) is not None:
         theirs, ours = rule_of(field), rule_of(own)
@@ -183,7 +221,7 @@ def _field_differences(path: Path, read: Descriptor, code: Code) -> Iterator[Dif
     elif field.name in read.fields_by_name:
         yield Difference(Kind.RETYPED, path)
     else:
-        yield Difference(Kind.REMOVED if field.name in code.declared(read).removed_fields else Kind.UNKNOWN, path)
+        yield Difference(Kind.REMOVED if field.name in removed else Kind.UNKNOWN, path)
 
 
 def rule_of(field: FieldDescriptor) -> PayloadField:

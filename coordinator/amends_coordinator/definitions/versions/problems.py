@@ -42,7 +42,7 @@ class Problem(NamedTuple):
     """One reason. `text` completes a sentence whose subject is the code.
 
     Attributes:
-        field: "Class.field", the class whose validators have changed, or "" for a missing method.
+        field: "Class.field", the class whose validators have changed, or "" if no field is the cause.
         source: The step whose response supplies the value, if it is passed on whole.
     """
 
@@ -76,7 +76,7 @@ def call_problems(
             and not was_never_read
             and _may_affect(each, call.request, definition, written)
         ):
-            yield Problem(each.field, str(each), _source(each, call.request))
+            yield Problem(each.field, str(each), source_of(each, call.request))
     for path in () if direction is Direction.COMPENSATION else definition.response_reads(StepName(remaining.step.name)):
         if lacking := response_difference(path, code, method, accepts_default=False):
             yield Problem(lacking.field, str(lacking))
@@ -103,7 +103,8 @@ def _may_affect(
     return any(map(difference.affects, difference.holders(literals.SerializePartialToString())))
 
 
-def _source(difference: Difference, request: pb.MessageTemplate) -> str:
+def source_of(difference: Difference, request: pb.MessageTemplate) -> str:
+    """Return the step whose response a template passes on whole, if that response holds the field."""
     place = ".".join(each.name for each in difference.path)
     holders = (each for each in request.bindings if place.startswith(f"{each.target}."))
     binding = forwarded_binding(request) or next(holders, None)

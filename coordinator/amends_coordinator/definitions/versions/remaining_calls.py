@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.progress import SagaProgress
 
+ANSWERED = frozenset[str]({IntentState.SUCCEEDED, IntentState.RESOLVED})
+
 _BEGUN = frozenset[str]({IntentState.PENDING, IntentState.PARKED})
 _OPEN = _BEGUN | {"", IntentState.WAITING, IntentState.QUEUED}
 _MAY_HAVE_HAPPENED = _BEGUN | {IntentState.SUCCEEDED, IntentState.UNKNOWN, IntentState.RESOLVED}
@@ -35,7 +37,7 @@ def remaining_calls(sagas: SagaProgress, definition: pb.SagaDefinition, template
     begun = sorted(each for each in sagas.steps if each.template == template and each.step.rstrip(".") in steps)
     later = () if template else sorted(steps.keys() - {each.step for each in begun})
     cleanups = {step.name for step in definition.on_compensated}
-    answered = {each.step.rstrip(".") for each in begun if each.action in (IntentState.SUCCEEDED, IntentState.RESOLVED)}
+    answered = {each.step.rstrip(".") for each in begun if each.action in ANSWERED}
     unanswered = frozenset(name for name, step in steps.items() if step.action.method) - answered
     is_running = sagas.state is SagaState.RUNNING
     # The point of no return is passed before the pivot is called, and the pivot may still be rejected.

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from amends._shared.threads import to_thread
 from amends.v1.registry_service_pb2 import Incompatibility
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.definitions.client_driven import EFFECT_METHOD
 from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.versions.client_problems import declared_problems, resume_problems
 from amends_coordinator.definitions.versions.problems import call_problems
 from amends_coordinator.definitions.versions.remaining_calls import remaining_calls
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.progress import SagaProgress
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.definitions.versions.client_problems import DeclaredSaga
     from amends_coordinator.definitions.versions.code import Code
     from amends_coordinator.definitions.versions.problems import Problem
     from amends_coordinator.engine.registry.registry import Registry
@@ -41,13 +45,21 @@ class CodeCheck:
         name: Its participant. "" selects those that have had one of its services, or else the embedded one.
         registry: A registry that is up to date, including its history.
         may_see: Whether the caller may learn about the calls of a service.
+        declared: The code's own sagas, by definition name.
 
     Attributes:
         candidates: The known participants, if none of them could be selected.
         owners: The participants that have had one of the services, if `name` is unknown and so may be mistyped.
     """
 
-    def __init__(self, code: Code, name: str, registry: Registry, may_see: Callable[[str], bool]) -> None:
+    def __init__(
+        self,
+        code: Code,
+        name: str,
+        registry: Registry,
+        may_see: Callable[[str], bool],
+        declared: Mapping[str, DeclaredSaga],
+    ) -> None:
         history, remote = registry.history, registry.stored_services()
         had = dict(remote)
         for row in history.deployments():
@@ -56,7 +68,7 @@ class CodeCheck:
         names = {name} if name else owners
         self.owners = sorted(owners) if name and name not in had else []
         self.candidates = [] if names else sorted(had)
-        self._code, self._names, self._may_see = code, names, may_see
+        self._code, self._names, self._may_see, self._declared = code, names, may_see, declared
         self._is_embedded = names.isdisjoint(remote)
         self._former = {service for each in names for service in had.get(each, ())}
         others = remote.keys() - names
@@ -82,7 +94,7 @@ class CodeCheck:
         for sagas, count in counts.items():
             found: dict[tuple[str, str, str], str] = {}
             for key in sorted(_definitions_of(sagas) & self._definitions.keys()):
-                for step, problem in self._problems_of(sagas, key):
+                for step, problem in chain(self._problems_of(sagas, key), self._client_problems(sagas, key)):
                     found.setdefault((sagas.name, step, problem.field), problem.text)
             totals.update(dict.fromkeys(found, count))
             texts.update({place: min(text, texts.get(place, text)) for place, text in found.items()})
@@ -105,6 +117,23 @@ class CodeCheck:
                 if source is None or source.declared.action.method not in self._code.methods:
                     yield each.call.method if template else each.step.name, problem
 
+    def _client_problems(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
+        if sagas.state is not SagaState.RUNNING:  # A saga that rolls back needs nothing more from its client.
+            return
+        (name, version), (definition, compiled) = key, self._definitions[key]
+        if name != TEMPLATE_NAME:
+            if declared := self._declared.get(name):
+                yield from declared_problems(sagas, definition, compiled.schema, declared, self._code)
+            return
+        for step in (*definition.steps, *definition.on_compensated):
+            method = step.action.method
+            if (own := self._code.signatures.get(method)) is None or not self._answers_for(method, step.participant):
+                continue
+            for each in sorted(each for each in sagas.steps if (each.template, each.step) == (version, step.name)):
+                if (key, each) not in self._problems:
+                    self._problems[key, each] = list(resume_problems(each, compiled.schema.method(method), own))
+                yield from ((method, problem) for problem in self._problems[key, each])
+
     def _answers_for(self, method: str, participant: str) -> bool:
         service = method.partition("/")[0]
         is_other = bool(participant and self._names) and participant not in self._names
@@ -119,5 +148,6 @@ def _definitions_of(sagas: SagaProgress) -> set[tuple[str, str]]:
 
 
 def _finding(name: str, step: str, field: str, count: int, text: str) -> Incompatibility:
-    description = f"definition {name}, step {step}, {count} unfinished saga{'s' * (count != 1)}: this code {text}"
+    place = f"step {step}" if step else "output"
+    description = f"definition {name}, {place}, {count} unfinished saga{'s' * (count != 1)}: this code {text}"
     return Incompatibility(definition_name=name, step=step, field=field, saga_count=count, description=description)

@@ -15,7 +15,10 @@ from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.policy import VIEW
 from amends_coordinator.definitions.errors import DescriptorError, Violation, listing
+from amends_coordinator.definitions.protobuf.descriptors import readable_files
+from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries
+from amends_coordinator.definitions.versions.client_problems import DeclaredSaga
 from amends_coordinator.definitions.versions.code import Code, describe_code
 from amends_coordinator.engine.registry.announcements import Announcement, load_services
 from amends_coordinator.engine.registry.code_check import CodeCheck
@@ -114,10 +117,13 @@ class RegistryService:
         def may_see(service: str) -> bool:
             return principal is None or is_viewer or principal.is_granted("serves", service)
 
+        declared = await to_thread(self._declared_sagas, request)
+        if principal is not None and not is_viewer:
+            declared = {name: saga for name, saga in declared.items() if principal.is_granted("definitions", name)}
         async with self._checking:
             await self._registry.refresh()
             await self._registry.history.load()
-            check = CodeCheck(code, request.name, self._registry, may_see)
+            check = CodeCheck(code, request.name, self._registry, may_see, declared)
             if check.candidates:
                 fault = f"no participant has had these services; name the one that will: {listing(check.candidates)}"
                 raise InvalidRequestError((Violation("name", f"{fault}, or a new one (--participant)"),))
@@ -141,6 +147,23 @@ class RegistryService:
             return Code(describe_code(services, request.descriptors, request.payload_classes))
         except (DescriptorError, UndescribedServicesError) as error:
             raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
+
+    def _declared_sagas(self, request: pb.ListIncompatibilitiesRequest) -> dict[str, DeclaredSaga]:
+        checks, files = Checks(), request.output_descriptors
+        checks.size("output_descriptors", files.ByteSize(), limit_bytes=self._payload_limit_bytes)
+        if has_too_many_entries(files):
+            checks.fault("output_descriptors", TOO_MANY_ENTRIES)
+        checks.raise_if_any()
+        try:
+            schema = Schema(readable_files(files))
+            return {
+                name: DeclaredSaga(
+                    frozenset(each.signal_steps), schema.message(each.output_type) if each.output_type else None
+                )
+                for name, each in request.sagas.items()
+            }
+        except DescriptorError as error:
+            raise InvalidRequestError((Violation("output_descriptors", str(error)),)) from error
 
     async def _require_own_name(self, name: str) -> None:
         """Two teams' `participants` grants may overlap. The one whose processes are running keeps the name."""

@@ -10,7 +10,6 @@ import typer
 from amends._definition.payloads.declarations import payload_classes
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
-from amends._shared.formats import cut
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import Candidate, candidates
@@ -18,7 +17,7 @@ from amends.cli.connection import call, is_ledger_url
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
 from amends.errors import CoordinatorError
-from amends.participant._code_check import CHECK_TIMEOUT_S
+from amends.participant._code_check import CHECK_TIMEOUT_S, add_declared_sagas, finding_lines
 from amends.participant._dispatch.services import descriptors_of
 from amends.participant._dry_import import dry_import
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
@@ -82,8 +81,7 @@ def check(
         for each in found:
             print_report(each, output)
         if findings is not None:
-            lines = [cut(each.description, 2_048) for each in findings]
-            typer.echo("\n".join(lines) or "No unfinished saga needs anything that this code lacks.")
+            typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
     if any(each.source.lower().endswith(".json") and each.lacks_types for each in found):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
     raise typer.Exit(int(bool(findings) or any(each.faults or (strict and each.warnings) for each in found)))
@@ -100,6 +98,7 @@ def _incompatibilities(services: list[ServedService], address: str, participant:
     request = ListIncompatibilitiesRequest(
         name=participant, services=names, descriptors=files, payload_classes=payload_classes(files)
     )
+    add_declared_sagas(request)
     try:
         return _ask(address, request, read_only=False)
     except CommandError as error:

@@ -822,8 +822,13 @@ type ListIncompatibilitiesRequest struct {
 	Descriptors *descriptorpb.FileDescriptorSet `protobuf:"bytes,3,opt,name=descriptors,proto3" json:"descriptors,omitempty"`
 	// What the code's Python classes declare. Optional.
 	PayloadClasses *PayloadClasses `protobuf:"bytes,4,opt,name=payload_classes,json=payloadClasses,proto3" json:"payload_classes,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The sagas that the code declares, by definition name. Optional. A caller without the viewer role needs the
+	// `definitions` grant for a saga, or that saga is ignored.
+	Sagas map[string]*DeclaredSaga `protobuf:"bytes,5,rep,name=sagas,proto3" json:"sagas,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The files of the output types in `sagas` and all their imports, at most 1 MiB.
+	OutputDescriptors *descriptorpb.FileDescriptorSet `protobuf:"bytes,6,opt,name=output_descriptors,json=outputDescriptors,proto3" json:"output_descriptors,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ListIncompatibilitiesRequest) Reset() {
@@ -884,6 +889,75 @@ func (x *ListIncompatibilitiesRequest) GetPayloadClasses() *PayloadClasses {
 	return nil
 }
 
+func (x *ListIncompatibilitiesRequest) GetSagas() map[string]*DeclaredSaga {
+	if x != nil {
+		return x.Sagas
+	}
+	return nil
+}
+
+func (x *ListIncompatibilitiesRequest) GetOutputDescriptors() *descriptorpb.FileDescriptorSet {
+	if x != nil {
+		return x.OutputDescriptors
+	}
+	return nil
+}
+
+// What a client's code sends to the running sagas of one definition, and reads from them.
+type DeclaredSaga struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The names of the steps that wait for a signal.
+	SignalSteps []string `protobuf:"bytes,1,rep,name=signal_steps,json=signalSteps,proto3" json:"signal_steps,omitempty"`
+	// Full name of the output's message type. Empty: the output is not compared.
+	OutputType    string `protobuf:"bytes,2,opt,name=output_type,json=outputType,proto3" json:"output_type,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeclaredSaga) Reset() {
+	*x = DeclaredSaga{}
+	mi := &file_amends_v1_registry_service_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeclaredSaga) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeclaredSaga) ProtoMessage() {}
+
+func (x *DeclaredSaga) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_registry_service_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeclaredSaga.ProtoReflect.Descriptor instead.
+func (*DeclaredSaga) Descriptor() ([]byte, []int) {
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *DeclaredSaga) GetSignalSteps() []string {
+	if x != nil {
+		return x.SignalSteps
+	}
+	return nil
+}
+
+func (x *DeclaredSaga) GetOutputType() string {
+	if x != nil {
+		return x.OutputType
+	}
+	return ""
+}
+
 // Response of `ListIncompatibilities`.
 type ListIncompatibilitiesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -895,7 +969,7 @@ type ListIncompatibilitiesResponse struct {
 
 func (x *ListIncompatibilitiesResponse) Reset() {
 	*x = ListIncompatibilitiesResponse{}
-	mi := &file_amends_v1_registry_service_proto_msgTypes[13]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -907,7 +981,7 @@ func (x *ListIncompatibilitiesResponse) String() string {
 func (*ListIncompatibilitiesResponse) ProtoMessage() {}
 
 func (x *ListIncompatibilitiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_amends_v1_registry_service_proto_msgTypes[13]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -920,7 +994,7 @@ func (x *ListIncompatibilitiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListIncompatibilitiesResponse.ProtoReflect.Descriptor instead.
 func (*ListIncompatibilitiesResponse) Descriptor() ([]byte, []int) {
-	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{13}
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListIncompatibilitiesResponse) GetIncompatibilities() []*Incompatibility {
@@ -930,16 +1004,17 @@ func (x *ListIncompatibilitiesResponse) GetIncompatibilities() []*Incompatibilit
 	return nil
 }
 
-// One reason why code may be unable to serve a step of unfinished sagas.
+// One reason why code may be unable to serve a step, or read the output, of unfinished sagas.
 type Incompatibility struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the sagas' definition.
 	DefinitionName string `protobuf:"bytes,1,opt,name=definition_name,json=definitionName,proto3" json:"definition_name,omitempty"`
-	// The step's name. For client-driven sagas, the method that it calls.
+	// The step's name. For client-driven sagas, the method that it calls. Empty: the finding is about the output.
 	Step string `protobuf:"bytes,2,opt,name=step,proto3" json:"step,omitempty"`
-	// "Class.field", or the class whose validators have changed. Empty: the code lacks a method of the step.
+	// "Class.field", or the class whose validators have changed. Empty: the code lacks a method or the signal of the
+	// step, or has another type for a whole message.
 	Field string `protobuf:"bytes,3,opt,name=field,proto3" json:"field,omitempty"`
-	// How many sagas may still make the call. Their values are not read, so fewer may be affected.
+	// How many sagas may still need it. Their values are not read, so fewer may be affected.
 	SagaCount int64 `protobuf:"varint,4,opt,name=saga_count,json=sagaCount,proto3" json:"saga_count,omitempty"`
 	// One line with all of the above, and the remedy.
 	Description   string `protobuf:"bytes,5,opt,name=description,proto3" json:"description,omitempty"`
@@ -949,7 +1024,7 @@ type Incompatibility struct {
 
 func (x *Incompatibility) Reset() {
 	*x = Incompatibility{}
-	mi := &file_amends_v1_registry_service_proto_msgTypes[14]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -961,7 +1036,7 @@ func (x *Incompatibility) String() string {
 func (*Incompatibility) ProtoMessage() {}
 
 func (x *Incompatibility) ProtoReflect() protoreflect.Message {
-	mi := &file_amends_v1_registry_service_proto_msgTypes[14]
+	mi := &file_amends_v1_registry_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -974,7 +1049,7 @@ func (x *Incompatibility) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Incompatibility.ProtoReflect.Descriptor instead.
 func (*Incompatibility) Descriptor() ([]byte, []int) {
-	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{14}
+	return file_amends_v1_registry_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Incompatibility) GetDefinitionName() string {
@@ -1083,12 +1158,22 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"~\n" +
 	"\x18ListParticipantsResponse\x12:\n" +
 	"\fparticipants\x18\x01 \x03(\v2\x16.amends.v1.ParticipantR\fparticipants\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd8\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc8\x03\n" +
 	"\x1cListIncompatibilitiesRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bservices\x18\x02 \x03(\tR\bservices\x12D\n" +
 	"\vdescriptors\x18\x03 \x01(\v2\".google.protobuf.FileDescriptorSetR\vdescriptors\x12B\n" +
-	"\x0fpayload_classes\x18\x04 \x01(\v2\x19.amends.v1.PayloadClassesR\x0epayloadClasses\"i\n" +
+	"\x0fpayload_classes\x18\x04 \x01(\v2\x19.amends.v1.PayloadClassesR\x0epayloadClasses\x12H\n" +
+	"\x05sagas\x18\x05 \x03(\v22.amends.v1.ListIncompatibilitiesRequest.SagasEntryR\x05sagas\x12Q\n" +
+	"\x12output_descriptors\x18\x06 \x01(\v2\".google.protobuf.FileDescriptorSetR\x11outputDescriptors\x1aQ\n" +
+	"\n" +
+	"SagasEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
+	"\x05value\x18\x02 \x01(\v2\x17.amends.v1.DeclaredSagaR\x05value:\x028\x01\"R\n" +
+	"\fDeclaredSaga\x12!\n" +
+	"\fsignal_steps\x18\x01 \x03(\tR\vsignalSteps\x12\x1f\n" +
+	"\voutput_type\x18\x02 \x01(\tR\n" +
+	"outputType\"i\n" +
 	"\x1dListIncompatibilitiesResponse\x12H\n" +
 	"\x11incompatibilities\x18\x01 \x03(\v2\x1a.amends.v1.IncompatibilityR\x11incompatibilities\"\xa5\x01\n" +
 	"\x0fIncompatibility\x12'\n" +
@@ -1116,7 +1201,7 @@ func file_amends_v1_registry_service_proto_rawDescGZIP() []byte {
 	return file_amends_v1_registry_service_proto_rawDescData
 }
 
-var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_amends_v1_registry_service_proto_goTypes = []any{
 	(*Participant)(nil),                    // 0: amends.v1.Participant
 	(*StaticConnection)(nil),               // 1: amends.v1.StaticConnection
@@ -1131,47 +1216,52 @@ var file_amends_v1_registry_service_proto_goTypes = []any{
 	(*ListParticipantsRequest)(nil),        // 10: amends.v1.ListParticipantsRequest
 	(*ListParticipantsResponse)(nil),       // 11: amends.v1.ListParticipantsResponse
 	(*ListIncompatibilitiesRequest)(nil),   // 12: amends.v1.ListIncompatibilitiesRequest
-	(*ListIncompatibilitiesResponse)(nil),  // 13: amends.v1.ListIncompatibilitiesResponse
-	(*Incompatibility)(nil),                // 14: amends.v1.Incompatibility
-	nil,                                    // 15: amends.v1.StaticConnection.HeadersEntry
-	nil,                                    // 16: amends.v1.PayloadClasses.ClassesEntry
-	(*timestamppb.Timestamp)(nil),          // 17: google.protobuf.Timestamp
-	(*descriptorpb.FileDescriptorSet)(nil), // 18: google.protobuf.FileDescriptorSet
-	(*durationpb.Duration)(nil),            // 19: google.protobuf.Duration
+	(*DeclaredSaga)(nil),                   // 13: amends.v1.DeclaredSaga
+	(*ListIncompatibilitiesResponse)(nil),  // 14: amends.v1.ListIncompatibilitiesResponse
+	(*Incompatibility)(nil),                // 15: amends.v1.Incompatibility
+	nil,                                    // 16: amends.v1.StaticConnection.HeadersEntry
+	nil,                                    // 17: amends.v1.PayloadClasses.ClassesEntry
+	nil,                                    // 18: amends.v1.ListIncompatibilitiesRequest.SagasEntry
+	(*timestamppb.Timestamp)(nil),          // 19: google.protobuf.Timestamp
+	(*descriptorpb.FileDescriptorSet)(nil), // 20: google.protobuf.FileDescriptorSet
+	(*durationpb.Duration)(nil),            // 21: google.protobuf.Duration
 }
 var file_amends_v1_registry_service_proto_depIdxs = []int32{
 	3,  // 0: amends.v1.Participant.instances:type_name -> amends.v1.ParticipantInstance
-	17, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
-	17, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
+	19, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
+	19, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
 	1,  // 3: amends.v1.Participant.connection:type_name -> amends.v1.StaticConnection
 	2,  // 4: amends.v1.StaticConnection.tls:type_name -> amends.v1.TlsOptions
-	15, // 5: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
-	17, // 6: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
+	16, // 5: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
+	19, // 6: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
 	3,  // 7: amends.v1.RegisterParticipantRequest.instance:type_name -> amends.v1.ParticipantInstance
-	18, // 8: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
+	20, // 8: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
 	1,  // 9: amends.v1.RegisterParticipantRequest.connection:type_name -> amends.v1.StaticConnection
 	5,  // 10: amends.v1.RegisterParticipantRequest.payload_classes:type_name -> amends.v1.PayloadClasses
-	16, // 11: amends.v1.PayloadClasses.classes:type_name -> amends.v1.PayloadClasses.ClassesEntry
+	17, // 11: amends.v1.PayloadClasses.classes:type_name -> amends.v1.PayloadClasses.ClassesEntry
 	0,  // 12: amends.v1.RegisterParticipantResponse.participant:type_name -> amends.v1.Participant
-	19, // 13: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
+	21, // 13: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
 	0,  // 14: amends.v1.ListParticipantsResponse.participants:type_name -> amends.v1.Participant
-	18, // 15: amends.v1.ListIncompatibilitiesRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
+	20, // 15: amends.v1.ListIncompatibilitiesRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
 	5,  // 16: amends.v1.ListIncompatibilitiesRequest.payload_classes:type_name -> amends.v1.PayloadClasses
-	14, // 17: amends.v1.ListIncompatibilitiesResponse.incompatibilities:type_name -> amends.v1.Incompatibility
-	6,  // 18: amends.v1.PayloadClasses.ClassesEntry.value:type_name -> amends.v1.PayloadClass
-	4,  // 19: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
-	8,  // 20: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
-	10, // 21: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
-	12, // 22: amends.v1.RegistryService.ListIncompatibilities:input_type -> amends.v1.ListIncompatibilitiesRequest
-	7,  // 23: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
-	9,  // 24: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
-	11, // 25: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
-	13, // 26: amends.v1.RegistryService.ListIncompatibilities:output_type -> amends.v1.ListIncompatibilitiesResponse
-	23, // [23:27] is the sub-list for method output_type
-	19, // [19:23] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	18, // 17: amends.v1.ListIncompatibilitiesRequest.sagas:type_name -> amends.v1.ListIncompatibilitiesRequest.SagasEntry
+	20, // 18: amends.v1.ListIncompatibilitiesRequest.output_descriptors:type_name -> google.protobuf.FileDescriptorSet
+	15, // 19: amends.v1.ListIncompatibilitiesResponse.incompatibilities:type_name -> amends.v1.Incompatibility
+	6,  // 20: amends.v1.PayloadClasses.ClassesEntry.value:type_name -> amends.v1.PayloadClass
+	13, // 21: amends.v1.ListIncompatibilitiesRequest.SagasEntry.value:type_name -> amends.v1.DeclaredSaga
+	4,  // 22: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
+	8,  // 23: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
+	10, // 24: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
+	12, // 25: amends.v1.RegistryService.ListIncompatibilities:input_type -> amends.v1.ListIncompatibilitiesRequest
+	7,  // 26: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
+	9,  // 27: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
+	11, // 28: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
+	14, // 29: amends.v1.RegistryService.ListIncompatibilities:output_type -> amends.v1.ListIncompatibilitiesResponse
+	26, // [26:30] is the sub-list for method output_type
+	22, // [22:26] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_amends_v1_registry_service_proto_init() }
@@ -1185,7 +1275,7 @@ func file_amends_v1_registry_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_amends_v1_registry_service_proto_rawDesc), len(file_amends_v1_registry_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

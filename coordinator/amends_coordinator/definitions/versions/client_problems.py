@@ -1,0 +1,80 @@
+"""Says why a client with edited code may be unable to signal or resume running sagas, or to read their output."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends._shared.payloads.rules import class_rules
+from amends_coordinator.core.model.client import StepRole
+from amends_coordinator.core.model.states import IntentState
+from amends_coordinator.definitions.versions.differences import changed_defaults, refused_differences
+from amends_coordinator.definitions.versions.problems import Problem, source_of
+from amends_coordinator.definitions.versions.remaining_calls import ANSWERED
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from google.protobuf.descriptor import Descriptor, MethodDescriptor
+
+    from amends.v1.saga_definition_pb2 import MessageTemplate, SagaDefinition
+    from amends_coordinator.core.model.progress import SagaProgress, StepProgress
+    from amends_coordinator.definitions.protobuf.schema import Schema
+    from amends_coordinator.definitions.versions.code import Code
+
+_WITHOUT_SIGNAL = ("", IntentState.WAITING, IntentState.PARKED)
+"""The states of a `wait_for` step that needs its signal. A signal that arrives early makes the step QUEUED."""
+
+_MISSING_SIGNAL = "lacks this wait_for step (keep its name until these sagas have their signal)"
+_CHANGED_DEFAULT = (
+    "has another default for the field {field}, so a resumed saga may repeat the step with another request "
+    "(keep the default until these sagas have ended)"
+)
+
+
+class DeclaredSaga(NamedTuple):
+    """The code's own version of a definition. An `output` of None is not compared."""
+
+    signal_steps: frozenset[str]
+    output: Descriptor | None
+
+
+def declared_problems(
+    sagas: SagaProgress, definition: SagaDefinition, schema: Schema, declared: DeclaredSaga, code: Code
+) -> Iterator[tuple[str, Problem]]:
+    """Compare the code's saga with running ones. Each problem comes with its step, or with "" for the output."""
+    states = {each.step: each.action for each in sagas.steps}
+    pending: set[str] = set()  # The code can read a response that it has yet to return, or a signal that it will send.
+    for step in definition.steps:
+        state = states.get(step.name, "")
+        if step.HasField("signal") and state in _WITHOUT_SIGNAL:
+            pending.add(step.name)
+            if step.name not in declared.signal_steps:
+                yield step.name, Problem("", _MISSING_SIGNAL)
+        elif step.action.method in code.methods and state not in ANSWERED:
+            pending.add(step.name)
+    if declared.output is not None:
+        written = schema.message(definition.output_type or "google.protobuf.Empty")
+        for each in _read_problems(written, declared.output, "the output", definition.output):
+            if each.source not in pending:
+                yield "", each
+
+
+def resume_problems(step: StepProgress, stored: MethodDescriptor, own: MethodDescriptor) -> Iterator[Problem]:
+    """Compare two versions of the method of a client-driven step. A resumed client repeats the step."""
+    for field in changed_defaults(stored.input_type, own.input_type):
+        yield Problem(field, _CHANGED_DEFAULT.format(field=field))
+    if step.role == StepRole.CALL and step.action in ANSWERED:
+        yield from _read_problems(stored.output_type, own.output_type, "the stored response in a resumed saga")
+
+
+def _read_problems(
+    written: Descriptor, read: Descriptor, subject: str, template: MessageTemplate | None = None
+) -> Iterator[Problem]:
+    """Compare a stored payload's type with the one that a client reads it as. `template` builds the payload."""
+    is_python = class_rules(written) is not None and class_rules(read) is not None
+    if not is_python and written.full_name != read.full_name:  # Only a Python class may have another name.
+        yield Problem("", f"cannot read {subject}, because its type has changed from {written.name} to {read.name}")
+        return
+    for each in refused_differences(written, read):
+        source = "" if template is None else source_of(each, template)
+        yield Problem(each.field, f"cannot read {subject}, because it {each}", source)
