@@ -7,19 +7,26 @@ saga that the definition starts.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
+from dataclasses import dataclass
+from datetime import date, timedelta
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from amends._definition.payloads import codec_of
 from amends._definition.references import source_of
 from amends._shared.payloads.rules import MODEL
 from amends.errors import DefinitionError
-from amends.v1.annotations_pb2 import PayloadField
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from amends._definition.payloads.codec import Codec
+
+SAMPLE_COUNT = 8
+LENGTH_MARGIN = 4
+"""A text that is this much shorter or longer than every new id is not one of them."""
 
 
 class Unbuilt:
@@ -33,20 +40,42 @@ def holds_references(value: Any) -> bool:
     return isinstance(value, Unbuilt) or source_of(value) is not None or any(map(holds_references, _parts(value)))
 
 
-def computed_fields(value: Any) -> Iterator[str]:
+@dataclass(frozen=True, slots=True)
+class ComputedDefault:
+    """A field whose value in a definition may be a default that Python computes anew for each object.
+
+    Attributes:
+        instance: The object that holds the value, or None if the constructor surely was not given it.
+    """
+
+    codec: Codec
+    name: str
+    instance: Any = None
+
+    def was_passed(self) -> bool:
+        """Return whether the value is clearly unlike those of new objects. A dataclass records no arguments."""
+        if self.instance is None:
+            return False
+        try:
+            built = _rebuilt(self.codec, self.instance, {self.name, *_filled_fields(self.codec)}, SAMPLE_COUNT)
+            return _is_unlike(getattr(self.instance, self.name), [each[self.name] for each in built])
+        except Exception:  # noqa: BLE001 - a validator may raise anything for a value that the user never wrote
+            return False
+
+
+def computed_fields(value: Any) -> Iterator[ComputedDefault]:
     """Yield the fields, at any depth, that may hold a default which Python computes anew for each object."""
     if isinstance(value, Unbuilt) or source_of(value) is not None:
         return
     if (codec := _codec(value)) is not None:
-        # A dataclass does not record which arguments its constructor was given.
-        defaults = codec.kind.default_fields(value) if codec.kind.form == MODEL else codec.fields
-        generated = _generated_fields(codec, value)
+        unset, generated = codec.kind.default_fields(value), _generated_fields(codec, value)
         for name, field in codec.fields.items():
-            is_computed = name in defaults and field.rule.default_kind == PayloadField.DEFAULT_COMPUTED
-            if (is_computed or field.declared.varies or name in generated) and not holds_references(
-                getattr(value, name, None)
-            ):
-                yield f"{codec.kind.cls.__name__}.{name}"
+            if name in unset and name in codec.timestamps and not field.declared.validator:
+                continue  # The definition leaves it to the participant.
+            may_be_default = field.is_computed and (name in unset or codec.kind.form != MODEL)
+            is_computed = may_be_default or field.declared.varies or name in generated
+            if is_computed and not holds_references(getattr(value, name, None)):
+                yield ComputedDefault(codec, name, None if name in unset else value)
     for part in _parts(value):
         yield from computed_fields(part)
 
@@ -71,18 +100,47 @@ def constructor_arguments(codec: Codec, instance: Any, where: str) -> dict[str, 
     return {name: value for name, value in values.items() if name not in defaults}
 
 
+def _filled_fields(codec: Codec) -> set[str]:
+    """Return the fields that a validator may fill if they are left at their defaults."""
+    return {name for name in codec.changed_fields if codec.fields[name].declared.has_default}
+
+
 def _generated_fields(codec: Codec, instance: Any) -> set[str]:
     """Return the fields that a validator fills with another value each time they are left at their defaults."""
-    filled = {name for name in codec.changed_fields if codec.fields[name].declared.has_default}
+    filled = _filled_fields(codec)
     try:
-        values = (
-            {name: value for name, value in codec.kind.values(instance).items() if name not in filled} if filled else {}
-        )
-        literals = {name: value for name, value in values.items() if not holds_references(value)}
-        built = [codec.kind.values(codec.kind.validate(values | deepcopy(literals))) for _ in range(2 if filled else 0)]
+        built = _rebuilt(codec, instance, filled, 2) if filled else []
         return {name for name in filled if built[0][name] != built[1][name]}
     except Exception:  # noqa: BLE001 - a validator may raise anything for a value that the user never wrote
         return set()
+
+
+def _rebuilt(codec: Codec, instance: Any, omitted: set[str], count: int) -> list[dict[str, Any]]:
+    """Construct an object again without some of its arguments, and return the fields of each result."""
+    values = {name: value for name, value in codec.kind.values(instance).items() if name not in omitted}
+    literals = {name: value for name, value in values.items() if not holds_references(value)}
+    return [codec.kind.values(codec.kind.validate(values | deepcopy(literals))) for _ in range(count)]
+
+
+def _is_unlike(value: object, samples: list[Any]) -> bool:
+    """Return whether a value cannot come from the code that made the samples."""
+    if type(value) not in map(type, samples):
+        return True
+    if isinstance(value, date):
+        return not min(samples) - timedelta(days=1) <= value <= max(samples) + timedelta(days=1)
+    versions = set(map(_uuid_version, samples))
+    if len(versions) == 1 and None not in versions:
+        return _uuid_version(value) not in versions
+    shortest, *_, longest = sorted(len(str(each)) for each in samples)
+    has_other_length = not shortest - LENGTH_MARGIN < len(str(value)) < longest + LENGTH_MARGIN
+    return isinstance(value, str) and shortest == longest and has_other_length
+
+
+def _uuid_version(value: object) -> int | None:
+    try:
+        return UUID(str(value)).version
+    except ValueError:
+        return None
 
 
 def _is_repeatable(codec: Codec, values: dict[str, Any]) -> bool:
@@ -106,7 +164,7 @@ def _parts(value: Any) -> list[Any]:
 
 
 def _codec(value: object) -> Codec | None:
-    try:
-        return codec_of(type(value))
-    except DefinitionError:  # The field that holds this value reports it.
-        return None
+    for cls in type(value).__mro__:
+        with suppress(DefinitionError):  # The field that holds this value reports it, unless it takes a base class.
+            return codec_of(cls)
+    return None

@@ -12,13 +12,27 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.instances import Unbuilt, computed_fields, constructor_arguments, holds_references
+from amends._definition.instances import (
+    ComputedDefault,
+    Unbuilt,
+    computed_fields,
+    constructor_arguments,
+    holds_references,
+)
 from amends._definition.payloads import codec_of, mark_removed, message_class, to_message
 from amends._definition.payloads.codec import VALUE_ERRORS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON
 from amends._definition.references import Scope, Shape, Source, find_field, shape_of_field, shape_of_message, source_of
 from amends._shared.payloads.marks import add_marks, detach, implied_marks, marks_of, python_messages
-from amends._shared.payloads.rules import BOX, UNION, empty_scalar, field_rule, holds_marked, is_repeated
+from amends._shared.payloads.rules import (
+    BOX,
+    UNION,
+    empty_scalar,
+    field_rule,
+    holds_marked,
+    is_repeated,
+    is_timestamp_default,
+)
 from amends.errors import DefinitionError, WrongMessageError
 from amends.v1 import saga_definition_pb2
 from amends.v1.annotations_pb2 import PayloadField
@@ -49,18 +63,25 @@ class Template(Unbuilt):
     """Fields explicitly left empty. `literals` cannot record this for a field without presence."""
     required: frozenset[str] = frozenset()
     """The fields of Python classes without which the receiver cannot read the message."""
-    computed: tuple[str, ...] = ()
-    """The fields, as "Class.field", whose literal may come from a default such as `uuid4`."""
+    computed: tuple[ComputedDefault, ...] = ()
+    """The fields whose literal may come from a default such as `uuid4`."""
     forwards_message: bool = False
 
     def check_reusable(self, scope: Scope, where: str) -> None:
         """Reject a literal that Python would compute anew for each saga."""
-        if self.computed and not scope.runs_once:
-            owner, _, name = self.computed[0].partition(".")
+        for each in () if scope.runs_once else self.computed:
+            if each.was_passed():
+                continue
+            owner, name = each.codec.kind.cls.__name__, each.name
+            advice = (
+                f"To get the time of each call, write step.bind({owner})(...) or nested({owner})(...) without {name}"
+                if name in each.codec.timestamps
+                else "Bind it to a reference, such as an input field or saga.key_uuid"
+            )
             raise DefinitionError(
                 f"{where}: the default of {owner}.{name} is computed on each call, but a definition would give every "
-                f"saga the same value. Bind it to a reference, such as an input field or saga.key_uuid. For a fixed "
-                f"value, write step.bind({owner})({name}=...) or nested({owner})({name}=...)"
+                f"saga the same value. {advice}. For a fixed value, write step.bind({owner})({name}=...) or "
+                f"nested({owner})({name}=...)"
             )
 
     def check_optional(self, steps: Container[str], where: str) -> None:
@@ -86,6 +107,7 @@ class Template(Unbuilt):
         if inline_marks:
             mark_removed(literals)
         else:
+            _clear_timestamps(literals)
             implied = all(marks_of(each) in (None, implied_marks(each)) for _, each in python_messages(literals))
             table = detach(literals)
             if not implied:
@@ -100,6 +122,15 @@ class Template(Unbuilt):
             for target in self.defaults
         )
         return template
+
+
+def _clear_timestamps(literals: Message) -> None:
+    """Leave each timestamp default to the participant, so that sagas do not share the time of their definition."""
+    for _, inner in list(python_messages(literals)):
+        defaults = (marks_of(inner) or PayloadMarks()).default_fields
+        for field in inner.DESCRIPTOR.fields:
+            if field.number in defaults and is_timestamp_default(field):
+                inner.ClearField(field.name)
 
 
 def nested(message: Callable[P, T]) -> Callable[P, T]:
@@ -165,7 +196,7 @@ def template_of(payload_type: type, where: str, request: object) -> Template:
     if codec and source is not None:
         template = _class_template(codec, where, {name: getattr(request, name) for name in names})
         return replace(template, forwards_message=bool(names) and _must_forward(codec, source))
-    if codec and isinstance(request, payload_type):
+    if codec and codec.kind.accepts(request):
         return _instance_template(codec, where, request)
     if source is not None:
         return Template(message_type, tuple((name, source.field(name)) for name in names), message_type(), ())
@@ -203,14 +234,13 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
     described = {name: find_field(descriptor, name) for name in (*given, *codec.fields)}
     literals, marks, found, empty = codec.message(), PayloadMarks(), _References(where), list[str]()
     for name, field in codec.fields.items():
-        declared = field.declared
         if name not in given:
             if codec.kind.form == UNION or not _use_default(codec, field, found, marks):
                 continue
         elif field.required:
             found.required.add(name)
         try:
-            value = given[name] if name in given else declared.default_value({})
+            value = given[name] if name in given else _default_value(field, where)
             literal = found.extract(described[name], value, field)
             # A bound field keeps this mark if its source turns out to be None or empty.
             if source_of(value) is None or literal is not None or field.container or field.rule.nullable:
@@ -225,16 +255,24 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
     return Template(codec.message, sources, literals, tuple(empty), required, tuple(found.computed))
 
 
+def _default_value(field: FieldCodec, where: str) -> object:
+    """Return a default. If it is an object with computed defaults of its own, the participant constructs it."""
+    if field.is_computed and field.default_class is not None:
+        return _class_template(field.default_class, where, {})
+    return field.declared.default_value({})
+
+
 def _use_default(codec: Codec, field: FieldCodec, found: _References, marks: PayloadMarks) -> bool:
     """Record that a field was not given. Return False if only the participant can fill it."""
     declared, kind = field.declared, field.rule.default_kind
     if not declared.has_default:
         raise DefinitionError(f"{found.where}: {declared.name} is missing and has no default")
-    if kind == PayloadField.DEFAULT_COMPUTED:
-        found.computed.append(f"{codec.kind.cls.__name__}.{declared.name}")
+    is_timestamp = declared.name in codec.timestamps
+    if field.is_computed and not is_timestamp and (field.default_class is None or declared.varies):
+        found.computed.append(ComputedDefault(codec, declared.name))
     if kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or declared.default is None):
         return False
-    if codec.kind.config is not None:
+    if codec.kind.config is not None or is_timestamp:
         marks.default_fields.append(field.number)
     return not declared.factory_reads_fields
 
@@ -246,7 +284,7 @@ class _References:
         self.where = where
         self.sources: list[tuple[str, Source]] = []
         self.required: set[str] = set()
-        self.computed: list[str] = []
+        self.computed: list[ComputedDefault] = []
 
     def add(self, target: str, source: Source, wanted: Shape) -> None:
         if not source.shape.fits(wanted):
@@ -301,7 +339,7 @@ class _References:
             value = make_template(GetMessageClass(shape.message), where, (), value)
         elif isinstance(item, Codec) and not item.is_class:
             value = _class_template(item, where, _wrapped(item, value, where))
-        elif isinstance(item, Codec) and isinstance(value, item.kind.cls):
+        elif isinstance(item, Codec) and item.kind.accepts(value):
             value = _instance_template(item, where, value)
         if not isinstance(value, Template):
             raise self._mismatch(target, shape, f"not this {type(value).__name__} with references in it")

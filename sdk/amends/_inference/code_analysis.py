@@ -130,14 +130,14 @@ def _reads_property(function: FunctionType, steps: list[dis.Instruction]) -> boo
     return False
 
 
-def reads_configuration(factory: object) -> bool:
+def reads_configuration(factory: object, returns_setting: Callable[[Callable[[], object]], bool]) -> bool:
     """Return whether a default factory only reads settings or the environment, which may not be loaded yet."""
     if not isinstance(factory, FunctionType):
         return False
     steps = list(_instructions(factory.__code__))
     names = _names(steps)
     if names & {"environ", "getenv"}:
-        return names <= _ENVIRONMENT_NAMES
+        return names <= _ENVIRONMENT_NAMES or returns_setting(factory)
     if any(each.opname.startswith("CALL") for each in steps):
         return False
     are_settings = all(each.argval.isupper() for each in steps if _is_attribute(each))
@@ -331,10 +331,8 @@ def may_use_through(given: Any, names: Mapping[str, Collection[str]], used: set[
     )
 
 
-def is_handwritten(method: object) -> bool:
-    """Return False for the methods that `dataclass` and Pydantic add."""
-    if not isinstance(method, FunctionType) or method.__globals__.get("__name__", "").startswith("pydantic."):
-        return False
+def is_handwritten(method: FunctionType) -> bool:
+    """Return False for the methods that `dataclass` adds."""
     return not method.__code__.co_qualname.startswith("__create_fn__.")
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.support.release import python_path
 from tests.support.scenarios.processes import Process, coordinator
-from tests.system.compatibility import orders
+from tests.system.compatibility import everyday_payloads, orders
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
@@ -99,3 +99,14 @@ async def test_unrelated_services_may_each_have_a_class_of_the_same_name(later_r
             Process([str(script), node.address], environment, tmp_path / "log", program=sys.executable)
         )
         assert service.running
+
+
+@pytest.mark.parametrize("is_released", [True, False], ids=["second release", "checkout"])
+async def test_programs_that_worked_on_the_second_release_still_do(is_released, second_release, running, tmp_path):
+    path = python_path(second_release if is_released else CHECKOUT)
+    node = await running(coordinator(tmp_path, PYTHONPATH=path))
+    environment = {**os.environ, "PYTHONPATH": path, "REGION": "EU-WEST-1"}
+    async with spawn_async(
+        sys.executable, "-m", everyday_payloads.__name__, node.address, cwd=CHECKOUT, env=environment
+    ) as run:
+        assert await run.wait() == 0

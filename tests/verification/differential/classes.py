@@ -12,6 +12,8 @@ COMPUTED = {
     "str": ['lambda: f"id-{world.serial()}"', "lambda: world.tenant", 'partial(getattr, world, "tenant")'],
     "UUID": ["lambda: UUID(int=world.serial())"],
     "date": ["lambda: date.fromordinal(world.serial())"],
+    "datetime": ["lambda: datetime.fromtimestamp(world.serial(), UTC)"],
+    "float": ["lambda: world.serial() / 2"],
     "Decimal": ["lambda: Decimal(world.serial())"],
 }
 _HOOKS = ["post_init", "method", "function", "setattr", "local"]

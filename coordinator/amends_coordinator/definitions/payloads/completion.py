@@ -19,6 +19,7 @@ from amends._shared.payloads.rules import (
     field_rule,
     is_ambiguous,
     is_repeated,
+    may_generate_id,
     payload_form,
     value_field,
 )
@@ -168,7 +169,7 @@ class _Completion:
         elif kind == PayloadField.DEFAULT_VALUE:
             message.MergeFromString(rule.default_value)
         elif kind:
-            need = Need.COMPUTE_DEFAULT if kind == PayloadField.DEFAULT_COMPUTED else Need.SUPPLY_DEFAULT
+            need = Need.COMPUTE_DEFAULT if may_generate_id(field) else Need.SUPPLY_DEFAULT
             self.gaps.append(Gap(need, path, place))
         else:
             raise PayloadError(f"{name} is required", path=place)

@@ -9,7 +9,14 @@ from google.protobuf.message import DecodeError, EncodeError
 
 from amends._shared.payloads.marks import attach, marks_of
 from amends._shared.payloads.reading import has_value
-from amends._shared.payloads.rules import empty_scalar, field_name, field_rule, is_repeated, payload_form
+from amends._shared.payloads.rules import (
+    empty_scalar,
+    field_name,
+    field_rule,
+    is_repeated,
+    may_generate_id,
+    payload_form,
+)
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding, takes_json
@@ -116,7 +123,7 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
         rule = field_rule(each) or PayloadField()
         if each.name not in filled and not (rule.nullable or is_repeated(each) or rule.default_kind):
             violations.add(path, f"{field_name(each)} is required, and nothing fills it; bind it, or give it a literal")
-        elif each.name not in filled | bound and rule.default_kind == PayloadField.DEFAULT_COMPUTED:
+        elif each.name not in filled | bound and may_generate_id(each):
             violations.add(path, f"{field_name(each)} would get a new default on each attempt; bind it")
         elif each.name not in bound and has_value(literals, each):
             try:

@@ -60,8 +60,8 @@ def to_message(payload_type: type, value: object, what: str = "the payload") -> 
     expected = message_class(payload_type).DESCRIPTOR.full_name
     if isinstance(value, Message) and value.DESCRIPTOR.full_name == expected:
         return value
-    if isinstance(value, payload_type):
-        codec = codec_of(payload_type)
+    codec = codec_of(payload_type)
+    if codec.kind.accepts(value) if codec else isinstance(value, payload_type):
         return codec.encode(value) if codec else Empty()
     actual = value.DESCRIPTOR.full_name if isinstance(value, Message) else type(value).__name__
     raise WrongMessageError(f"{what} must be a {expected} instance, got {actual}")

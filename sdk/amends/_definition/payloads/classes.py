@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import logging
+import sys
 from dataclasses import MISSING
-from functools import cached_property
-from types import MemberDescriptorType, NoneType, UnionType
+from functools import cache, cached_property
+from types import FunctionType, MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 
 from amends._definition.payloads.distributions import is_own_class
+from amends._definition.payloads.value_types import is_instance
 from amends._inference.code_analysis import Effects, effects_of, is_handwritten, may_read
 from amends._inference.validator_errors import without_values
 from amends._shared.payloads.rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
@@ -21,6 +24,8 @@ if TYPE_CHECKING:
 
 CHECKS, CHANGES = PayloadField.VALIDATOR_CHECKS, PayloadField.VALIDATOR_CHANGES
 Values = dict[str, Any]
+
+log = logging.getLogger("amends.definition")
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -88,14 +93,26 @@ class PayloadClass:
         for name in (each.name for each in fields if each.name.startswith("__amends_")):
             raise DefinitionError(f"{cls.__name__}.{name} has become a field: remove its annotation")
 
+    def accepts(self, value: object) -> bool:
+        """Return whether a value is an object of this class or of a subclass."""
+        return is_instance(value, self.cls)
+
     def values(self, instance: Any) -> Values:
-        """Return an object's fields, or raise `TypeError` or `ValueError` if they are not all that it holds."""
-        if type(instance) is not self.cls:
-            problem = f"expected {self.cls.__name__}, got {type(instance).__name__}"
-            if isinstance(instance, self.cls):
-                problem += f", a subclass that would arrive as a {self.cls.__name__}: declare a union of the classes"
-            raise TypeError(problem)
+        """Return the fields that this class declares, or raise `TypeError` or `ValueError`."""
+        self._check_class(instance)
         return {each.name: getattr(instance, each.name) for each in self.fields}
+
+    def _check_class(self, instance: object) -> None:
+        kind, name = type(instance), self.cls.__name__
+        if kind is self.cls:
+            return
+        if not self.accepts(instance):
+            raise TypeError(f"expected {name}, got {kind.__name__}")
+        ours, theirs = {each.name for each in self.fields}, _field_names(kind)
+        if ours != theirs and self.cls not in kind.__mro__:
+            raise TypeError(f"{name} was defined again with other fields: run the code that uses it again")
+        if dropped := ", ".join(sorted(theirs - ours)):
+            _warn_of_dropped_fields(kind, name, dropped)
 
     def default_fields(self, instance: Any) -> Collection[str]:
         """Return the fields that the constructor was not given, if the object records them."""
@@ -159,7 +176,7 @@ class Dataclass(PayloadClass):
     def __init__(self, cls: type, fields: Sequence[Declared] | None = None) -> None:
         super().__init__(cls, _dataclass_fields(cls) if fields is None else fields)
         hooks = [getattr(cls, "__post_init__", None)]
-        hooks += (getattr(cls, name) for name in ("__init__", "__setattr__") if is_handwritten(getattr(cls, name)))
+        hooks += (getattr(cls, name) for name in ("__init__", "__setattr__") if _is_handwritten(cls, name))
         for hook in filter(None, hooks):
             self.add_hook(hook)
         self._setters = [each.name for each in self.fields if _has_setter(cls, each.name)]
@@ -174,8 +191,9 @@ class Dataclass(PayloadClass):
         slots = (
             name for base in self.cls.__mro__ for name, each in vars(base).items() if type(each) is MemberDescriptorType
         )
-        found = {*getattr(instance, "__dict__", ()), *slots} - {each.name for each in self.fields}
-        own = (name for name in sorted(found) if not isinstance(getattr(self.cls, name, None), cached_property))
+        kind: type = instance.__class__  # The fields and cached properties of a subclass stay behind.
+        found = {*getattr(instance, "__dict__", ()), *slots} - _field_names(kind)
+        own = (name for name in sorted(found) if not isinstance(getattr(kind, name, None), cached_property))
         # Only the constructor can give a setter its value again, which no stored attribute could.
         return {name: getattr(instance, name) for name in own if hasattr(instance, name)} | dict.fromkeys(
             self._setters, MISSING
@@ -232,9 +250,10 @@ class Choice(PayloadClass):
         self._accepted = {name: accepted for name, (_, accepted) in members.items()}
 
     def values(self, instance: Any) -> Values:
-        exact = (name for name, accepted in self._accepted.items() if type(instance) is accepted[0])
-        loose = (name for name, accepted in self._accepted.items() if isinstance(instance, accepted))
-        if (name := next(exact, None) or next(loose, None)) is None:
+        members, bases = self._accepted.items(), instance.__class__.__mro__
+        nearest = (name for base in bases for name, accepted in members if base is accepted[0])
+        loose = (name for name, accepted in members if any(is_instance(instance, each) for each in accepted))
+        if (name := next(nearest, None) or next(loose, None)) is None:
             expected = " or ".join(accepted[0].__name__ for accepted in self._accepted.values())
             raise TypeError(f"expected {expected}, got {type(instance).__name__}")
         return {name: instance}
@@ -266,6 +285,27 @@ def declared_name(cls: type) -> str:
     if name != "" and not (isinstance(name, str) and name.isidentifier()):
         raise DefinitionError(f'{cls.__name__}.__amends_name__ must be a class name such as "Card", got {name!r}')
     return str(name)
+
+
+def _field_names(cls: Any) -> set[str]:
+    if dataclasses.is_dataclass(cls):
+        return {each.name for each in dataclasses.fields(cls)}
+    return set(getattr(cls, "__pydantic_fields__", ()))
+
+
+@cache
+def _warn_of_dropped_fields(subclass: type, base: str, dropped: str) -> None:
+    advice = "To keep them, declare the subclass, or a union of both classes in a field"
+    log.warning("%s is sent as %s, without its fields %s. %s", subclass.__name__, base, dropped, advice)
+
+
+def _is_handwritten(cls: type, name: str) -> bool:
+    """`dataclass` compiles its methods from a string. In a module without a file, only the code can tell."""
+    method = getattr(cls, name)
+    if not isinstance(method, FunctionType) or method.__globals__.get("__name__", "").startswith("pydantic."):
+        return False
+    has_file = hasattr(sys.modules.get(cls.__module__), "__file__")
+    return not (has_file and inspect.getfile(method) == "<string>") and is_handwritten(method)
 
 
 def _declared_version(cls: type) -> int:

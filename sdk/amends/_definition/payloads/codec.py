@@ -20,7 +20,16 @@ from amends._definition.payloads.distributions import installed_with, is_own_cla
 from amends._definition.payloads.value_types import attributes_in, attributes_text
 from amends._inference.code_analysis import digest_of
 from amends._shared.payloads.marks import add_marks, has_undeclared_field, marks_of, sent_fields
-from amends._shared.payloads.rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence, holds_marked
+from amends._shared.payloads.rules import (
+    DATACLASS,
+    FIELD_NUMBERS,
+    MODEL,
+    UNION,
+    Absence,
+    absence,
+    holds_marked,
+    is_timestamp_default,
+)
 from amends.errors import UnreadablePayloadError, WrongMessageError
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
@@ -92,6 +101,16 @@ class FieldCodec:
     def required(self) -> bool:
         """Whether the field has no value to fall back on if the step that fills it did not run."""
         return not (self.container or self.rule.nullable or self.declared.has_default)
+
+    @property
+    def is_computed(self) -> bool:
+        """Whether the default may differ each time that Python computes it."""
+        return self.rule.default_kind == PayloadField.DEFAULT_COMPUTED
+
+    @property
+    def default_class(self) -> Codec | None:
+        """The field's class if that is also its factory. The defaults of that class then say what is computed."""
+        return self.item if isinstance(self.item, Codec) and self.declared.factory is self.item.kind.cls else None
 
     def has_valid_default(self) -> bool:
         """Return False if the default is an object that its validator now refuses, such as one with a past date."""
@@ -174,6 +193,19 @@ class Codec:
         """Whether building a value, or a value inside it, may run a validator or change a field."""
         inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
         return self.kind.has_hooks or self.kind.config is not None or any(each.validates for each in inner)
+
+    @cached_property
+    def timestamps(self) -> frozenset[str]:
+        """The fields whose computed default is no id, so that the participant may compute it."""
+        if any(each.factory_reads_fields for each in self.kind.fields):  # It may make an id from the time.
+            return frozenset()
+        return frozenset(each.name for each in descriptor_of(self.message).fields if is_timestamp_default(each))
+
+    @cached_property
+    def completes(self) -> bool:
+        """Whether building a value may add to its message, by a validator or by a timestamp."""
+        inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
+        return self.validates or bool(self.timestamps) or any(each.completes for each in inner)
 
     @cached_property
     def varies(self) -> bool:
@@ -486,10 +518,10 @@ class Codec:
                 "ended; if one was added, update this process"
             )
         for name in lacking:
-            default = self.fields[name].rule.default_kind
-            if name not in values and not default:
+            if name not in values and not self.fields[name].rule.default_kind:
                 raise UnreadablePayloadError(f"the payload lacks {owner}.{name}: send it, or give the field a default")
-            if name not in values and default == PayloadField.DEFAULT_COMPUTED and needs_stable and marks is not None:
+            may_be_id = self.fields[name].is_computed and name not in self.timestamps
+            if name not in values and may_be_id and needs_stable and marks is not None:
                 raise UnreadablePayloadError(
                     f"the payload lacks {owner}.{name}, whose default would differ on each attempt: send it"
                 )

@@ -6,9 +6,12 @@ import collections.abc
 import dataclasses
 import hashlib
 import json
+import os
 import re
 import sys
+from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, cast, get_args, get_origin
@@ -31,7 +34,7 @@ from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from amends._definition.payloads.classes import Declared, PayloadClass
 
@@ -303,8 +306,8 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     declared, rule = field.declared, field.rule
     if not declared.has_default:
         return
-    factory = declared.factory
-    if not declared.varies and reads_configuration(factory):
+    factory = declared.factory if needs_analysis(declared.factory) else None
+    if not declared.varies and factory is not None and reads_configuration(factory, _returns_setting):
         rule.default_kind = PayloadField.DEFAULT_PRIVATE
         return
     if declared.varies or (factory is not None and not is_constant(factory, lambda cls: _is_constant(cls, parents))):
@@ -325,6 +328,27 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
         rule.default_kind, rule.default_value = rule.DEFAULT_VALUE, message.SerializeToString(deterministic=True)
 
 
+def needs_analysis(factory: Any) -> bool:
+    """Return False if there is no factory, or if it makes an empty collection or copies a model's constant one."""
+    if type(factory) is partial and factory.func is deepcopy:
+        return type(factory.args[0]) not in (list, dict, set)
+    return factory is not None and factory not in (list, dict, set)
+
+
+def _returns_setting(factory: Callable[[], object]) -> bool:
+    """Call a factory that reads the environment, and return whether it adds no id to what it reads.
+
+    An id that is made of the time or of a count can be equal in two calls, so each number must come from a variable.
+    """
+    try:
+        first, second = factory(), factory()
+    except Exception:  # noqa: BLE001 - a factory may raise anything
+        return False
+    environment = " ".join(os.environ.values()).casefold()
+    numbered = (word for word in re.findall(r"[\w-]+", str(first).casefold()) if re.search(r"\d", word))
+    return bool(first == second) and all(word in environment for word in numbered)
+
+
 def _is_constant(cls: type, parents: tuple[type, ...]) -> bool:
     if _is_pydantic_type(cls):
         return True
@@ -332,10 +356,7 @@ def _is_constant(cls: type, parents: tuple[type, ...]) -> bool:
         codec = codec_of(cls, parents)
     except DefinitionError:
         return False
-    return codec is not None and not any(
-        each.declared.varies or each.rule.default_kind == PayloadField.DEFAULT_COMPUTED
-        for each in codec.fields.values()
-    )
+    return codec is not None and not any(each.declared.varies or each.is_computed for each in codec.fields.values())
 
 
 def _full_name(cls: type) -> str:

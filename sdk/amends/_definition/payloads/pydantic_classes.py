@@ -160,8 +160,7 @@ class Model(_Pydantic):
             self.add_hook(cls.__init__, opaque=True)
 
     def values(self, instance: Any) -> Values:
-        if type(instance) is not self.cls:
-            return super().values(instance)
+        self._check_class(instance)
         for name in getattr(instance, "model_extra", None) or ():
             raise ValueError(f"{name!r} is not a declared field, so it would be lost")
         for each in self.fields:

@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING
 
 from amends._definition.payloads.classes import CHANGES, mutable_classes
 from amends._definition.payloads.codec import Codec
-from amends._definition.payloads.derive import codec_of
+from amends._definition.payloads.derive import codec_of, needs_analysis
 from amends._inference.code_analysis import hides_calls, reads_variable
-from amends.v1.annotations_pb2 import PayloadField
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -34,8 +33,7 @@ def _unfollowed(codec: Codec) -> Iterator[str]:
         for function in declared.functions if declared.validator != CHANGES else ():
             if hasattr(function, "__wrapped__") or (mutable[name] and hides_calls(function, kind.cls, mutable)):
                 yield f"the validator of {owner}.{name}"
-        is_trusted = declared.factory is not None and field.rule.default_kind != PayloadField.DEFAULT_COMPUTED
-        if is_trusted and declared.factory not in (list, dict, set) and reads_variable(declared.factory):
+        if not field.is_computed and needs_analysis(declared.factory) and reads_variable(declared.factory):
             yield f"the default factory of {owner}.{name}"
         if isinstance(field.item, Codec):
             yield from _unfollowed(field.item)

@@ -54,10 +54,17 @@ class ValueType:
 
     def checked(self, value: object) -> Any:
         """Encode a value, or raise `TypeError` or `ValueError`."""
+        is_accepted = isinstance(value, self.accepted) or is_instance(value, self.accepted[0])
         # A datetime is a date, but storing it as one would drop its time.
-        if not isinstance(value, self.accepted) or (self.tag == "date" and isinstance(value, datetime)):
+        if not is_accepted or (self.tag == "date" and isinstance(value, datetime)):
             raise TypeError(f"expected {self.accepted[0].__name__}, got {type(value).__name__}")
         return self.encode(value)
+
+
+def is_instance(value: object, cls: type) -> bool:
+    """Like `isinstance`, but a class that was defined again, as by a notebook's cell, counts as the same class."""
+    name = cls.__module__, cls.__qualname__
+    return isinstance(value, cls) or any((base.__module__, base.__qualname__) == name for base in type(value).__mro__)
 
 
 def _text(value: str) -> str:
@@ -243,6 +250,8 @@ def _choice(accepted: tuple[type, ...], choices: Iterable[Any], *, enum_values: 
         for member in listed:
             if value == member or (enum_values and value == member.value):
                 return stored_text(member)
+        if isinstance(value, Enum) and repr(value) in map(repr, listed):  # Its class was defined again.
+            return stored_text(value)
         raise ValueError(f"expected one of {', '.join(rule.choices)}")
 
     return ValueType("str", accepted, Field.TYPE_STRING, encode, lambda text: members[parsed(text, rule)], rule=rule)

@@ -143,6 +143,26 @@ def is_ambiguous(field: FieldDescriptor, rule: PayloadField) -> bool:
     return bool(rule.default_kind) and rule.default_kind != same.get(plain_absence(field, rule), rule.default_kind)
 
 
+def may_generate_id(field: FieldDescriptor) -> bool:
+    """Return whether a field's default may be a new id, which must not differ between the attempts of a call."""
+    rule = field_rule(field) or PayloadField()
+    return rule.default_kind == PayloadField.DEFAULT_COMPUTED and not is_timestamp_default(field)
+
+
+def is_timestamp_default(field: FieldDescriptor) -> bool:
+    """Return whether a field's default is a computed time or float, from which no validator derives another field."""
+    rule = field_rule(field) or PayloadField()
+    if rule.default_kind != PayloadField.DEFAULT_COMPUTED or is_repeated(field):
+        return False
+    assert field.containing_type is not None
+    others = (field_rule(each) for each in field.containing_type.fields if each.number != field.number)
+    if rule.validator and any(each and each.validator == each.VALIDATOR_CHANGES for each in others):
+        return False
+    if field.message_type is not None:
+        return field.message_type.full_name == "google.protobuf.Timestamp"
+    return field.type == field.TYPE_DOUBLE or rule.value.format in (PayloadValue.FORMAT_DATE, PayloadValue.FORMAT_TIME)
+
+
 def parsed(value: object, rule: PayloadValue) -> Any:
     """Convert a stored scalar by its format, or raise a `ValueError` that does not quote it."""
     if rule.choices and str(value) not in rule.choices:

@@ -69,7 +69,7 @@ class DeclaredBarrier:
     def compensation(self, step: FunctionStep[Any, Any], behaviour: Behaviour) -> Behaviour:
         """Read the stored response before the call. It also holds the request, if validators have built that."""
         codec = codec_of(step.request)
-        if not self.has_database or (step.response is NoneType and not (codec and codec.validates)):
+        if not self.has_database or (step.response is NoneType and not (codec and codec.completes)):
             return behaviour
         threaded = not inspect.iscoroutinefunction(behaviour)
         if threaded and self._is_async:

@@ -210,7 +210,7 @@ class _Calls:
     def _request(self, message: Message, reading: Reading) -> tuple[object, bytes | None]:
         """Return the request, and its bytes if validation has added anything to the message."""
         step = current_step_or_none()
-        if step is None or self._codec is None or not self._codec.validates:
+        if step is None or self._codec is None or not self._codec.completes:
             return _decode(self._step.request, message, reading), None
         received = message.SerializeToString(deterministic=True)
         key = step.ledger, step.action_key or step.key, hashlib.sha256(received).digest()

@@ -171,8 +171,11 @@ class PaymentId(str):
         lambda: PaymentId.new()[:8],
         uuid4,
         lambda: str(uuid4()),
-        date.today,
-        lambda: datetime.now(UTC),
+        lambda: datetime.now(UTC).isoformat(),
+        lambda: int(datetime.now(UTC).timestamp()),
+        lambda: f"{os.getenv('PREFIX', 'pay')}-{uuid4()}",
+        lambda: f"{os.getenv('PREFIX', 'pay')}-{datetime.now(UTC):%Y%m%d%H}",
+        lambda: f"{os.getenv('PREFIX', 'pay')}-{len(DEFAULT_TAGS) + 1}",
         lambda: next(serial),
         partial(next, serial),
     ],
@@ -201,9 +204,18 @@ def test_constant_factory_is_an_ordinary_default(factory):
     assert stage.calls == [("show", cls(1))] * 2
 
 
-def test_default_from_the_environment_is_fixed_but_private(monkeypatch):
+@pytest.mark.parametrize(
+    "factory",
+    [
+        lambda: os.environ["STAGE_REGION"],
+        lambda: os.environ["STAGE_ZONE"].lower().split("/")[0],
+        lambda: os.getenv("STAGE_UNSET", " North ").strip().lower(),
+    ],
+)
+def test_default_from_the_environment_is_fixed_but_private(factory, monkeypatch):
     monkeypatch.setenv("STAGE_REGION", "north")
-    cls = version(("amount", int), ("region", str, field(default_factory=lambda: os.environ["STAGE_REGION"])))
+    monkeypatch.setenv("STAGE_ZONE", "NORTH/1")
+    cls = version(("amount", int), ("region", str, field(default_factory=factory)))
     stage, saga = Stage(), Saga("region", input=cls)
     show = stage.step("show", cls)
     saga.read_only("whole", show(saga.input))
@@ -211,6 +223,15 @@ def test_default_from_the_environment_is_fixed_but_private(monkeypatch):
     saga.read_only("bound", show(cls(saga.input.amount)))
     stage.play(saga, Cli('{"amount": 1}'))
     assert stage.calls == [("show", cls(1, "north"))] * 2
+
+
+def test_declaring_a_step_takes_no_number_from_a_counter():
+    counter = count(1)
+    cls = version(("number", str, field(default_factory=lambda: f"invoice-{next(counter)}")))
+    saga = Saga("invoice", input=cls)
+    saga.read_only("show", Stage().step("show", cls, cls)(saga.input))
+    saga.definition()
+    assert cls().number == "invoice-1"
 
 
 def test_client_driven_step_may_use_a_computed_default():

@@ -147,7 +147,6 @@ def test_a_redefined_class_gets_another_message_only_if_it_was_edited():
         (list[str], "abc"),
         (Literal["a"], "b"),
         (Line, {"sku": "x"}),
-        (Nothing, make_dataclass("Something", [("extra", int)], bases=(Nothing,))(1)),
         (float, 2**53 + 1),
         (Line | int, "x"),
         (dict[str, Any], {"a": Decimal(1)}),
