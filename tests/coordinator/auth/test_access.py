@@ -122,8 +122,10 @@ async def test_check_compares_only_the_sagas_that_the_caller_may_see(secured):
             check = RegistryServiceStub(channel).ListIncompatibilities
             response = await check(ListIncompatibilitiesRequest(sagas=sagas, **code))
             assert [each.step for each in response.incompatibilities] == steps
-            with pytest.raises(grpc.RpcError, match="output_descriptors"):
-                await check(ListIncompatibilitiesRequest(sagas={"store": {"output_type": "no.Such"}}, **code))
+    async with secured.channel("viewer") as channel:
+        request = ListIncompatibilitiesRequest(sagas={"store-later": {"output_type": "no.Such"}}, **code)
+        with pytest.raises(grpc.RpcError, match="output_descriptors"):
+            await RegistryServiceStub(channel).ListIncompatibilities(request)
 
 
 async def test_audit_log_names_the_principal(secured):

@@ -100,6 +100,17 @@ async def test_every_part_of_a_call_counts(written, read, order, receipt, reason
     assert reason in await route(sender, order, [other], gone=[own], receipt=receipt)
 
 
+async def test_mutable_model_as_a_default_waits_with_advice_that_ends_the_wait():
+    def reader(default):
+        return version(line=f"box: Box = {default}", sku="'a', box=Box(size=2)", is_model=True).announcement("other")
+
+    sender = version(is_model=True)
+    order, gone = "Order(lines={'a': [Line()]})", [sender.announcement("own")]
+    assert "Field(default_factory=lambda: Model(...))" in await route(sender, order, [reader("Box(size=1)")], gone=gone)
+    advised = reader("Field(default_factory=lambda: Box(size=1))")
+    assert await route(sender, order, [advised], gone=gone) == ["other"]
+
+
 async def test_field_is_dropped_if_declared_removed_never_registered_or_sent_to_a_released_sdk():
     sender = version(CURRENCY)
     gone = [sender.announcement("own")]

@@ -18,6 +18,9 @@ from typing import Literal
 from pydantic import BaseModel, Field, field_validator
 from amends import Saga, Service
 
+class Box(BaseModel):
+    size: int
+
 {line_header}
     sku: str = ""
     {line}

@@ -32,16 +32,20 @@ _CHANGED_DEFAULT = (
 
 
 class DeclaredSaga(NamedTuple):
-    """The code's own version of a definition. An `output` of None is not compared."""
+    """The code's own version of a definition. `schema` loads the output's type, only if a saga needs it."""
 
     signal_steps: frozenset[str]
-    output: Descriptor | None
+    output_type: str
+    schema: Schema
 
 
 def declared_problems(
     sagas: SagaProgress, definition: SagaDefinition, schema: Schema, declared: DeclaredSaga, code: Code
 ) -> Iterator[tuple[str, Problem]]:
-    """Compare the code's saga with running ones. Each problem comes with its step, or with "" for the output."""
+    """Compare the code's saga with running ones. Each problem comes with its step, or with "" for the output.
+
+    Raises `DescriptorError` if the code's output type cannot be loaded.
+    """
     states = {each.step: each.action for each in sagas.steps}
     pending: set[str] = set()  # The code can read a response that it has yet to return, or a signal that it will send.
     for step in definition.steps:
@@ -52,9 +56,11 @@ def declared_problems(
                 yield step.name, Problem("", _MISSING_SIGNAL)
         elif step.action.method in code.methods and state not in ANSWERED:
             pending.add(step.name)
-    if declared.output is not None:
+    if declared.output_type:
         written = schema.message(definition.output_type or "google.protobuf.Empty")
-        for each in _read_problems(written, declared.output, "the output", definition.output):
+        for each in _read_problems(
+            written, declared.schema.message(declared.output_type), "the output", definition.output
+        ):
             if each.source not in pending:
                 yield "", each
 

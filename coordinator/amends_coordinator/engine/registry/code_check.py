@@ -79,7 +79,7 @@ class CodeCheck:
         self._problems: dict[tuple[object, ...], list[Problem]] = {}
 
     async def run(self, ledger: Ledger, catalog: Catalog) -> list[Incompatibility]:
-        """Return the findings, sorted by definition, step and field."""
+        """Return the findings, sorted by definition, step and field. Raises `DescriptorError` for a declared output."""
         counts = await ledger.count_progress([each.created_time for each in self._deployments])
         for name, version in {key for sagas in counts for key in _definitions_of(sagas)}:
             with suppress(UnreadableDefinitionError, DescriptorError):  # no code can run these sagas

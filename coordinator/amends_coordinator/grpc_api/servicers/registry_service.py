@@ -130,7 +130,10 @@ class RegistryService:
             if check.owners and is_viewer:  # a participant's grant has already confirmed its name
                 fault = f"no participant is named {request.name}; these services belong to {listing(check.owners)}"
                 raise InvalidRequestError((Violation("name", f"{fault} (--participant)"),))
-            found = await check.run(self._ledger, self._catalog)
+            try:
+                found = await check.run(self._ledger, self._catalog)
+            except DescriptorError as error:
+                raise InvalidRequestError((Violation("output_descriptors", str(error)),)) from error
         return pb.ListIncompatibilitiesResponse(incompatibilities=found[:MAX_INCOMPATIBILITIES])
 
     def _code(self, request: pb.ListIncompatibilitiesRequest) -> Code:
@@ -154,16 +157,11 @@ class RegistryService:
         if has_too_many_entries(files):
             checks.fault("output_descriptors", TOO_MANY_ENTRIES)
         checks.raise_if_any()
-        try:
-            schema = Schema(readable_files(files))
-            return {
-                name: DeclaredSaga(
-                    frozenset(each.signal_steps), schema.message(each.output_type) if each.output_type else None
-                )
-                for name, each in request.sagas.items()
-            }
-        except DescriptorError as error:
-            raise InvalidRequestError((Violation("output_descriptors", str(error)),)) from error
+        schema = Schema(readable_files(files))
+        return {
+            name: DeclaredSaga(frozenset(each.signal_steps), each.output_type, schema)
+            for name, each in request.sagas.items()
+        }
 
     async def _require_own_name(self, name: str) -> None:
         """Two teams' `participants` grants may overlap. The one whose processes are running keeps the name."""
