@@ -111,6 +111,15 @@ async def test_mutable_model_as_a_default_waits_with_advice_that_ends_the_wait()
     assert await route(sender, order, [advised], gone=gone) == ["other"]
 
 
+async def test_added_timestamp_default_is_served_and_an_added_id_waits():
+    sender = version()
+    gone = [sender.announcement("own")]
+    timed = version("x: datetime = field(default_factory=datetime.now)").announcement("other")
+    assert await route(sender, "Order()", [timed], gone=gone) == ["other"]
+    numbered = version("x: UUID = field(default_factory=uuid4)").announcement("other")
+    assert "computes the default of the field Order.x" in await route(sender, "Order()", [numbered], gone=gone)
+
+
 async def test_field_is_dropped_if_declared_removed_never_registered_or_sent_to_a_released_sdk():
     sender = version(CURRENCY)
     gone = [sender.announcement("own")]

@@ -98,6 +98,7 @@ for case, fields in REQUEST_EDITS.items():
     request = edited(f"request_{case}", *fields)
     steps[f"request_{case}"] = add_step(f"request_{case}", request, Note), example(request)
 add_saga("output_dropped", edited("output_dropped", [TEXT], None))
+add_saga("output_renamed", edited("summary" if IS_NEW else "outcome", [TEXT], [TEXT]))
 add_saga("returned_before", edited("returned_before", *READ_EDITS["required"]), source="before")
 add_saga("returned_after", edited("returned_after", *READ_EDITS["required"]), source="after")
 add_saga("renamed", step="consent" if IS_NEW else "approval")

@@ -13,8 +13,9 @@ SERVICE = "versions.v0000.Till"
 
 _SOURCE = """
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Literal
+from uuid import UUID, uuid4
 from pydantic import BaseModel, Field, field_validator
 from amends import Saga, Service
 

@@ -22,6 +22,7 @@ from amends._shared.payloads.rules import (
     class_rules,
     field_name,
     field_rule,
+    may_generate_id,
     payload_form,
     value_field,
 )
@@ -203,7 +204,7 @@ def _pair_differences(pair: ClassPair, removed: Container[str], *, is_action: bo
             default, path = rule_of(field).default_kind, (*pair.read_path, field)
             if default == PayloadField.DEFAULT_UNSPECIFIED:
                 yield Difference(Kind.REQUIRED, path)
-            elif default == PayloadField.DEFAULT_COMPUTED and is_action:
+            elif is_action and may_generate_id(field):
                 yield Difference(Kind.COMPUTED, path)
 
 
