@@ -74,16 +74,40 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: AttemptR
     if guards.may_be_rejected(draft.plan, step) and guards.is_proof(intent, answer.outcome):
         draft.move(intent, IntentMove.REJECT, unsettled=False)
         return failure_of(draft, intent, answer)
+    return _retry_or_give_up(draft, step, intent, answer)
+
+
+def _retry_or_give_up(draft: Draft, step: StepPlan, intent: Intent, answer: AttemptResult) -> Failure | None:
+    was_unsettled = intent.unsettled
     charged = charge(intent, step.action.retry, answer, draft.at, draft.saga.state)
     intent = _apply_charge(draft, intent, answer, charged)
     if draft.saga.state in guards.ROLLING_BACK and not intent.unsettled:
         draft.move(intent, IntentMove.DROP)
         return None
+    may_be_undone = guards.may_be_rejected(draft.plan, step) and guards.may_be_guessed(step)
+    if answer.is_final and (may_be_undone or step.best_effort):
+        return _give_up_refused(draft, step, intent, answer, was_unsettled=was_unsettled)
     spent = charged.spent or (step.best_effort and stalled(intent, step.action.retry))
     if not spent and guards.may_repeat_action(draft.saga.state, step, intent, draft.at.now):
         schedule_retry(draft, intent, charged.delay_us)
         return None
     return give_up_action(draft, step, intent, answer)
+
+
+def _give_up_refused(
+    draft: Draft, step: StepPlan, action: Intent, answer: AttemptResult, *, was_unsettled: bool
+) -> Failure | None:
+    """Give up an action that was refused after part of its work, and keep the refusal's reason.
+
+    A lookup could take that part for the whole, or miss it. So it runs only if an earlier attempt may have succeeded,
+    or if the step would otherwise wait for an operator.
+    """
+    is_undone = not step.best_effort and step.on_unknown is not OnUnknown.PARK and guards.can_compensate(step, action)
+    if is_undone and not was_unsettled:
+        failure = _decide_unknown(draft, step, action)
+    else:
+        failure = give_up_action(draft, step, action, answer)
+    return failure and failure_of(draft, action, answer)
 
 
 def give_up_action(draft: Draft, step: StepPlan, intent: Intent, answer: AttemptResult) -> Failure | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from amends_coordinator.core.model.states import OnUnknown
-from tests.support.core.sagas import retriable, retry, saga_of, step
+from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
 from tests.support.core.stories import play
 
 pytestmark = pytest.mark.unit
@@ -354,3 +354,50 @@ def test_on_compensated_steps_never_change_the_saga_state() -> None:
         """,
     )
     assert saga.due_time is None
+
+
+def test_refusal_after_part_of_the_work_is_compensated_without_a_retry_or_lookup() -> None:
+    """S4: the lookup could take that part for the whole."""
+    play(
+        saga_of(step("reserve", lookup=True, needs_response=False, by_key=True)),
+        """
+        start
+          call reserve action #1
+        reserve UNKNOWN final reason=DECLINED
+          reserve action UNKNOWN
+          saga COMPENSATING, DECLINED of reserve
+          call reserve compensation #1
+        """,
+    )
+
+
+def test_refusal_after_part_of_the_work_is_looked_up_if_an_earlier_attempt_was_unknown() -> None:
+    """S3: that attempt may have succeeded."""
+    play(
+        saga_of(step("reserve", lookup=True, needs_response=False, by_key=True)),
+        """
+        start
+          call reserve action #1
+        reserve DEADLINE_EXCEEDED
+          reserve action waits until 2s
+        wake
+          call reserve action #2
+        reserve UNKNOWN final reason=DECLINED
+          reserve action UNKNOWN
+          call reserve lookup #1
+        """,
+    )
+
+
+def test_pivot_that_is_refused_after_part_of_its_work_stays_unknown() -> None:
+    """S6."""
+    play(
+        saga_of(pivot("pay")),
+        """
+        start
+          point of no return passed
+          call pay action #1
+        pay UNKNOWN final reason=DECLINED
+          pay action waits until 2s
+        """,
+    )

@@ -10,9 +10,9 @@ A line at the margin is an event, the indented lines below it are the whole deci
 
 Events are `start`, `wake` (at the due time), `adopt`, `driver fails`, `binding of STEP DIRECTION fails`, and answers: a
 step, the direction if it isn't its action, `#n` if it isn't the newest attempt, then `OK`, a gRPC code, `garbage` or
-`not sent`, then perhaps `sealed`, `executed=no`, `abort=WORD`, `reason=WORD` or `retry_in=SECONDS`. Operators `abort`,
-`terminate`, `run now`, and act on the newest dead letter of a call (or of the `saga`): `retry reserve action`, with
-`forced` optional, `ask reserve action`, `resolve reserve action HAPPENED`, with `response=WORD` optional.
+`not sent`, then perhaps `sealed`, `final`, `executed=no`, `abort=WORD`, `reason=WORD` or `retry_in=SECONDS`. Operators
+`abort`, `terminate`, `run now`, and act on the newest dead letter of a call (or of the `saga`): `retry reserve action`,
+with `forced` optional, `ask reserve action`, `resolve reserve action HAPPENED`, with `response=WORD` optional.
 A second passes before each event; `[12s]` before it says when it happens instead.
 """
 
@@ -179,6 +179,7 @@ def answer(text: str) -> AttemptResult:
         reason=extras.get("reason", ""),
         response=b"done" if code == "OK" else None,
         sealed="sealed" in extras,
+        is_final="final" in extras,
         abort_reason=extras.get("abort"),
         retry_delay_us=int(extras["retry_in"]) * SECOND if "retry_in" in extras else None,
     )

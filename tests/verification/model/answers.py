@@ -14,13 +14,24 @@ REFUSED_SEALED = AttemptResult(outcome=Outcome.REJECTED_SEALED, status_code="FAI
 NOT_FOUND = AttemptResult(outcome=Outcome.REJECTED, status_code="NOT_FOUND", message="no such thing")
 NOT_FOUND_SEALED = AttemptResult(outcome=Outcome.REJECTED_SEALED, status_code="NOT_FOUND", message="and never will be")
 UNKNOWN = AttemptResult(outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED", message="no answer in time")
+REFUSED_MIDWAY = AttemptResult(outcome=Outcome.UNKNOWN, status_code="UNKNOWN", reason="DECLINED", is_final=True)
 NOT_SENT = AttemptResult(outcome=Outcome.NOT_SENT, message="no connection")
 TRY_LATER = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", message="not now")
 NOT_FOUND_NOT_RUN = AttemptResult(outcome=Outcome.NOT_SENT, status_code="NOT_FOUND", message="did not even look")
 MISWIRED = AttemptResult(outcome=Outcome.WIRING_FAULT, status_code="UNIMPLEMENTED", message="no such method")
 
 ANSWERS: dict[Direction, tuple[AttemptResult, ...]] = {
-    Direction.ACTION: (OK, OK_AND_ABORT, REFUSED, REFUSED_SEALED, NOT_FOUND, UNKNOWN, NOT_SENT, MISWIRED),
+    Direction.ACTION: (
+        OK,
+        OK_AND_ABORT,
+        REFUSED,
+        REFUSED_SEALED,
+        NOT_FOUND,
+        UNKNOWN,
+        REFUSED_MIDWAY,
+        NOT_SENT,
+        MISWIRED,
+    ),
     Direction.LOOKUP: (OK, OK_AND_ABORT, NOT_FOUND, NOT_FOUND_SEALED, REFUSED, UNKNOWN, NOT_FOUND_NOT_RUN, MISWIRED),
     Direction.COMPENSATION: (OK, NOT_FOUND, NOT_FOUND_SEALED, REFUSED, UNKNOWN, NOT_FOUND_NOT_RUN, MISWIRED),
 }

@@ -173,6 +173,10 @@ def _nothing(*_: object) -> None:
     """Stand in for a removed rule."""
 
 
+def _reject_without_undo(draft, step, action, answer, **_):
+    return settle.give_up_action(draft, step, draft.put(action, unsettled=False), answer)
+
+
 STOPPED = Scenario(
     shape="P-R-R", lookup=False, operator=True, terminate=True, crashes=False, aborts=False, timeouts=False
 )
@@ -195,6 +199,7 @@ PLANTED = (
     (outages.RollbackOutages, "covers_fan_out", _never, replace(OUTAGE, shape="C-C2-O"), "L1"),
     (outages.RollbackOutages, "target_down", _nothing, replace(OUTAGE, shape="C*-C-C-O"), "L1"),
     (settle, "charge", _charge_pauses, replace(ALONE, clock_faults=True), "S12"),
+    (settle, "_give_up_refused", _reject_without_undo, Scenario(shape="C", midway=True), "S4"),
     (decide, "clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
     (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),
     (operate, "_require_predecessors", _nothing, STOPPED, "S3"),

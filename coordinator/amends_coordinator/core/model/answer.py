@@ -36,6 +36,8 @@ class AttemptResult:
         status_code: The gRPC code name, or "" if no reply arrived.
         reason: The participant's machine-readable reason.
         sealed: The participant guarantees that it will never execute this key.
+        is_final: The outcome is unknown, because the action was refused for `reason` after part of its work. That work
+            has ended, and a retry would not help.
         unguarded: The handler returned its response without entering its barrier, so no other attempt is covered.
         abort_reason: Set if the participant succeeded but requests a rollback.
         retry_delay_us: The delay requested through `RetryInfo`.
@@ -59,6 +61,7 @@ class AttemptResult:
     # Released programs compare answers without these fields.
     metadata: Metadata = field(default=(), compare=False)
     unguarded: bool = field(default=False, compare=False)
+    is_final: bool = field(default=False, compare=False)
     instances: tuple[str, ...] = field(default=(), compare=False)
     row_withheld: bool = field(default=False, compare=False)
     exception: str = field(default="", compare=False, repr=False)

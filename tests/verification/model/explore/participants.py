@@ -25,6 +25,7 @@ from tests.verification.model.answers import (
     OK,
     OK_AND_ABORT,
     REFUSED,
+    REFUSED_MIDWAY,
     REFUSED_SEALED,
     TRY_LATER,
     UNKNOWN,
@@ -53,6 +54,7 @@ class Memory(IntEnum):
     UNDONE = 3
     FORGOTTEN = 4
     DECLINED = 5
+    PARTLY_DONE = 6
 
 
 class Truth(NamedTuple):
@@ -175,7 +177,8 @@ class Participant:
     def _all_responses(self, truth: Truth, direction: Direction) -> Iterator[tuple[AttemptResult, Truth]]:
         for answer, after in self._processed(truth, direction):
             yield answer, after
-            if self.scenario.declines and direction is not Direction.COMPENSATION and answer.response is None:
+            may_decline = direction is not Direction.COMPENSATION and after.memory is not Memory.PARTLY_DONE
+            if self.scenario.declines and may_decline and answer.response is None:
                 yield DECLINED, after
             refused = answer.outcome not in (Outcome.SUCCEEDED, Outcome.REJECTED_SEALED)
             if self.scenario.copies and self.step.guarantee is not Guarantee.NONE and not refused:
@@ -220,6 +223,11 @@ class Participant:
         if direction is Direction.LOOKUP and self.scenario.unannounced:  # it still reads the service's own data
             yield from self._at_old_instance(truth, direction)
             return
+        yield from (self._partly_done if truth.memory is Memory.PARTLY_DONE else self._guaranteed)(truth, direction)
+
+    def _guaranteed(self, truth: Truth, direction: Direction) -> Iterator[tuple[AttemptResult, Truth]]:
+        if self.scenario.midway and direction is Direction.ACTION and truth.memory is Memory.NOTHING:
+            yield REFUSED_MIDWAY, _performed(truth)._replace(memory=Memory.PARTLY_DONE)
         if truth.old_instance:
             yield from self._at_old_instance(truth, direction)
         match Guarantee.BARRIER if truth.barrier_added else self.step.guarantee:
@@ -229,6 +237,18 @@ class Participant:
                 yield from self._with_key(truth, direction)
             case Guarantee.NONE:
                 yield from self._with_nothing(truth, direction)
+
+    def _partly_done(self, truth: Truth, direction: Direction) -> Iterator[tuple[AttemptResult, Truth]]:
+        """A retry may finish the work, and a lookup cannot tell whether one will."""
+        match direction:
+            case Direction.ACTION:
+                yield from self._done(truth._replace(memory=Memory.DONE))
+                yield REFUSED_MIDWAY, truth
+            case Direction.COMPENSATION:
+                yield OK, _undone(truth)
+                yield REFUSED, truth
+            case Direction.LOOKUP:
+                yield TOO_OLD, truth
 
     def _at_old_instance(self, truth: Truth, direction: Direction) -> Iterator[tuple[AttemptResult, Truth]]:
         """It checks keys in the service's own data, and neither reads nor writes the barrier's rows."""

@@ -219,6 +219,22 @@ def _barriers() -> list[Scenario]:
     return [*found, replace(PLAIN, shape="R", rolls=True, timeouts=False)]
 
 
+def _midway() -> list[Scenario]:
+    """Actions that are refused after part of their work."""
+    found: list[Scenario] = []
+    for guarantee, lookup in product(REMEMBERING, (False, True)):
+        base = replace(PLAIN, shape="C", guarantee=guarantee, lookup=lookup, midway=True, rounds=2, timeouts=False)
+        calm = replace(base, crashes=False, aborts=False)
+        found += [
+            *(replace(base, shape=shape) for shape in ("C", "P", "R", "R~")),
+            replace(calm, needs_response=True, operator=True),
+            replace(calm, park=True, operator=True),
+            replace(calm, declines=True),
+            replace(calm, shape="(C|O)"),
+        ]
+    return found
+
+
 def _restores() -> list[Scenario]:
     """Every pair of a backup and a later state. Their number is the square of the usual one, so the sagas are small."""
     calm = replace(PLAIN, lookup=False, restores=True, crashes=False, timeouts=False, aborts=False)
@@ -241,7 +257,7 @@ def _restores() -> list[Scenario]:
 
 
 TIMERS = tuple(_timers())
-FLOW, BARRIERS = (*_flow(), *TIMERS), tuple(_barriers())
+FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 
 

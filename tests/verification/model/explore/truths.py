@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.states import Guarantee, SagaState, StepKind
+from tests.verification.model.explore.participants import Memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -35,7 +36,7 @@ def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[
         truth = truths[number]
         if step.kind is StepKind.READ_ONLY or facts.excused[number]:
             continue
-        if truth.effects == 0 or truth.undo_runs:
+        if truth.effects == 0 or truth.undo_runs or truth.memory is Memory.PARTLY_DONE:
             yield f"S3: committed, but {step.name} did not happen or was undone"
         elif truth.effects > 1 and not _is_admitted(step.guarantee, facts):
             yield f"S3: committed, and {step.name} happened more than once"
