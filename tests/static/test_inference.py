@@ -22,7 +22,6 @@ TECHNIQUES = {
 EXCEPTIONS = {
     "_embedded/api.py": {"frames"},
     "adk/_pipeline/deploys.py": {"bytecode"},
-    "http/_send.py": {"frames"},
     "langgraph/_internals.py": {"bytecode", "frames"},
     "participant/_dispatch/services.py": {"bytecode"},
     "testing/_runtime/external_work.py": {"bytecode", "frames"},

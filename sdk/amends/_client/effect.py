@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import defaultdict
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from datetime import timedelta
 from typing import Any, Generic, NoReturn, TypeVar, cast
 from uuid import uuid4
@@ -44,6 +45,13 @@ _MAY_FOLLOW_A_LOST_RESPONSE = (CoordinatorUnavailableError, DriverReplacedError,
 """After these errors, an earlier attempt of the same request may have been recorded."""
 
 
+class Watch:
+    """The database writes of an effect. The attributes mean the same as in a handler's `CallState`."""
+
+    counts_database_writes: bool = False
+    database_writes: DatabaseWrites | None = None
+
+
 class SagaEffect(Generic[U]):
     """An announced effect. Call `done` or `reject` before its block ends.
 
@@ -58,7 +66,7 @@ class SagaEffect(Generic[U]):
     ) -> None:
         self.key, self.key_uuid = intent.idempotency_key, intent.idempotency_key_uuid
         self.recorded: U | None = None
-        self._database_writes = DatabaseWrites()
+        self._watch = Watch()
         if intent.state != Intent.STATE_PENDING:
             self.recorded = unpack(intent.response, undo_type, f"the report of step {intent.step!r}")
         self._now, self._undo_type, self._deadline_s, self._report = session.now, undo_type, deadline_s, report
@@ -98,9 +106,19 @@ class SagaEffect(Generic[U]):
         self._report.outcome_unknown = False
 
 
-def database_writes_of(effect: SagaEffect[Any]) -> DatabaseWrites:
-    """Return what the effect's block has written to a database."""
-    return effect._database_writes  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+def watched(effect: SagaEffect[Any], *, ignore_database_writes: bool) -> AbstractContextManager[None]:
+    """Return a context that records the database writes of the effect's block, if `amends.http` may ask for them."""
+    watch = watch_of(effect)
+    watch.counts_database_writes = not ignore_database_writes
+    if ignore_database_writes or "amends.http" not in sys.modules:
+        return nullcontext()
+    watch.database_writes = DatabaseWrites()
+    return watch.database_writes.recording()
+
+
+def watch_of(effect: SagaEffect[Any]) -> Watch:
+    """Return what is known about the database writes of the effect's block."""
+    return effect._watch  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 class Effects:

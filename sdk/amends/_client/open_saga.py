@@ -10,7 +10,7 @@ from typing import Any, Unpack, cast
 
 from amends._client.arguments import either
 from amends._client.driven_saga import DrivenSaga
-from amends._client.effect import CLEANUP_TIMEOUT_S, Effects, SagaEffect, U, database_writes_of, describe
+from amends._client.effect import CLEANUP_TIMEOUT_S, Effects, SagaEffect, U, describe, watched
 from amends._client.handle import (
     rollback_error,
 )
@@ -82,6 +82,8 @@ class OpenSaga(DrivenSaga):
                 the compensation finds it by the key if its outcome is unknown. Pass a call as `compensation` to give
                 the request for that case. Without `by_key`, such an effect is never repeated and needs an operator.
                 `participant`, `compensation_timeout` and `compensation_retry` apply to the compensation.
+                `ignore_database_writes=True` promises that the block commits no Django or SQLAlchemy write before an
+                `amends.http.send` that may be refused. amends then does not watch the block.
 
         Raises:
             StepRejected: The block, or an earlier run of a resumed saga, called `reject`.
@@ -91,7 +93,7 @@ class OpenSaga(DrivenSaga):
             self._announced(name, either(compensation=compensation, undo=undo), options) as effect,
             asyncio.timeout(effect.remaining.total_seconds() if effect.recorded is None else None),
         ):
-            with database_writes_of(effect).recording():
+            with watched(effect, ignore_database_writes=options.get("ignore_database_writes", False)):
                 yield effect
 
     def keep(self, *names: str) -> None:

@@ -80,6 +80,7 @@ class CallOptions(DeferOptions, CompensationOptions, total=False):
 
 
 class EffectOptions(CompensationOptions, total=False):
+    ignore_database_writes: bool
     timeout: timedelta | None
     participant: str
 
@@ -184,6 +185,8 @@ class StepRequests:
         fragment, given = Fragment(self.scope), dict[str, Any](options)
         timeout = given.pop("timeout", None)
         check_duration(f"step {name!r}: timeout", timeout)
+        if not isinstance(ignore := given.pop("ignore_database_writes", False), bool):
+            raise DefinitionError(f"step {name!r}: ignore_database_writes must be a bool, got {ignore!r}")
         sides = _pop_side_calls(given, as_call(compensation, f"the compensation of step {name!r}"), None)
         fragment.effect(name, sides, **given)
         built = self.build(fragment)

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar, Unpack, overload
 from amends._client.arguments import either
 from amends._client.attached_saga import AttachedSaga
 from amends._client.driven_saga import DrivenSaga
-from amends._client.effect import SagaEffect, U, database_writes_of
+from amends._client.effect import SagaEffect, U, watched
 from amends._client.loop_thread import Runner
 from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import (
@@ -124,7 +124,7 @@ class SyncOpenSaga(SyncDrivenSaga[OpenSaga]):
         announced = self._async._announced  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         with (
             self._loop.enter(announced(name, either(compensation=compensation, undo=undo), options)) as effect,
-            database_writes_of(effect).recording(),
+            watched(effect, ignore_database_writes=options.get("ignore_database_writes", False)),
         ):
             yield effect
 

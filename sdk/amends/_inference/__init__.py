@@ -8,7 +8,7 @@ change a guess, and with it a saga's outcome. Where amends must know something n
 * `source_outline` gives a validator the same digest on every Python version, so that a value is validated only once.
 * `validator_errors` keeps a validator's message if it cannot quote a sensitive field.
 * `missing_responses` finds a compensation that skips its undo for lack of a response, so that no rollback is false.
-* `database_writes` sees ORM writes beside a refused HTTP request, so that the step is still compensated.
+* `database_writes` sees ORM writes beside a refused HTTP request, unless `ignore_database_writes` is declared.
 * `started_work` follows a step's threads and tasks, so that their writes count too.
 
 tests/static/test_inference.py keeps these techniques out of other source.

@@ -1,7 +1,8 @@
 """Records what a handler or an effect writes through Django or SQLAlchemy.
 
-`amends.http` reports that a refused step did nothing, which is false after such a write. Nothing is watched until it is
-imported, and nothing here imports an ORM before the application has.
+`amends.http` reports that a refused step did nothing, which is false after such a write. The first recording installs
+the hooks, and nothing here imports an ORM before the application has. A service or an effect that declares
+`ignore_database_writes` is never recorded.
 """
 
 from __future__ import annotations
@@ -11,20 +12,18 @@ import gc
 import re
 import sys
 import threading
-import time
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from amends._inference import started_work
 from amends._shared.sql_text import STATEMENT_START, WRITE, django_statement_text
-from amends.errors import AmendsError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable
+    from collections.abc import Callable, Generator, Iterable, Iterator
     from contextlib import AbstractContextManager
 
     from django.db.backends.base.base import BaseDatabaseWrapper
@@ -39,11 +38,9 @@ _COMMIT = re.compile(rf"{STATEMENT_START}(?:COMMIT|END)\b", re.IGNORECASE)
 _SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\w+)")
 
 REMEMBERED_CALLS = 1024
-CLOSED_S = 60
-"""How long a reported refusal forbids late writes. A timer that the step started may serve the process for ever."""
 
-_Pending: TypeAlias = "tuple[BaseException | None, Callable[[], bool]]"
-"""The refusal that was known when some work began, and a test of whether that work goes on."""
+_Test: TypeAlias = "Callable[[], bool]"
+"""Returns whether some work goes on."""
 
 
 @dataclass(eq=False, slots=True)
@@ -69,7 +66,6 @@ class DatabaseWrites:
     """
 
     __slots__ = (
-        "_closed_until_s",
         "_counted",
         "_in_earlier_attempt",
         "_is_recording",
@@ -86,20 +82,20 @@ class DatabaseWrites:
     def __init__(self, *, in_earlier_attempt: bool | None = False) -> None:
         self._in_earlier_attempt = in_earlier_attempt
         self._writes: list[_Write] = []
-        self._transactions: list[_Pending] = []
-        self._threads: list[_Pending] = []
+        # Each test comes with the refusal that was known when its work began. A thread's entry ends with its work.
+        self._transactions: dict[_Test, BaseException | None] = {}
+        self._threads: dict[ref[_Test], BaseException | None] = {}
         self._counted, self._is_recording = 0, True
         self._refusal: BaseException | None = None
         self._owners: set[asyncio.Task[Any]] = set()
-        self._closed_until_s: float | None = None
-        self._watched_count: int | None = None
+        self._watched_count = 0
         self.has_queried = self.may_have_missed = False
 
     @contextmanager
     def recording(self) -> Generator[None]:
         """Record the writes of the block, and of its tasks, threads and calls in thread pools."""
         _watch_loaded_orms()
-        self._watched_count = len(_watched)
+        self._watched_count = len(watched_orms)
         self.add_owner()
         outer = _recorders.get()
         _recorders.set((*outer, self))
@@ -111,7 +107,7 @@ class DatabaseWrites:
 
     def add_owner(self) -> None:
         """Do not wait for the current task after a refusal, because it waits for the request."""
-        if _watched and self._is_recording:
+        if watched_orms and self._is_recording:
             with suppress(RuntimeError):  # no loop
                 self._owners.update(filter(None, [asyncio.current_task()]))
 
@@ -121,31 +117,20 @@ class DatabaseWrites:
         refusal = self._refusal
         return refusal if refusal is not None and any(_holds(each, refusal) for each in seen) else None
 
-    def begin(self, may_commit: Callable[[], bool]) -> None:
+    def begin(self, may_commit: _Test) -> None:
         """Announce a write, with a test of whether its statement or transaction is still open."""
-        seen = self.seen_refusal()
         if self._is_recording:
-            self._transactions.append((seen, may_commit))  # first, so that a refusal sees this or this sees it
-        is_closed = self._closed_until_s is not None and time.monotonic() < self._closed_until_s
-        if is_closed and seen is None and not started_work.in_started_thread.get():
-            raise AmendsError(
-                "this task cannot write to the database, because its step was refused and reported that it did "
-                "nothing: await the write before or after send(), not beside it"
-            )
-
-    def forbid_late_writes(self, forbid: bool = True) -> None:
-        """Fail the writes of work that `has_running_work` cannot find, unless it has seen the refusal."""
-        self._closed_until_s = time.monotonic() + CLOSED_S if forbid and self._refusal is not None else None
+            self._transactions[may_commit] = self.seen_refusal()
 
     def allow(self) -> None:
         """Let the writes so far stay, unless an earlier refusal has counted them."""
         if self._refusal is None:
             self._counted = 0
 
-    def add_thread(self, is_running: Callable[[], bool]) -> None:
+    def add_thread(self, is_running: _Test) -> None:
         """Record a thread, or a call in a thread pool."""
         if self._is_recording:
-            self._threads.append((self.seen_refusal(), is_running))
+            self._threads[ref(is_running, self._threads.pop)] = self.seen_refusal()
 
     def add(self, write: _Write) -> None:
         """Record a write, unless a task has outlived the block."""
@@ -161,25 +146,26 @@ class DatabaseWrites:
             _refusal_of_task.set(refusal)
         self._counted = len(self._writes)
         _watch_loaded_orms()
-        self.may_have_missed = self._watched_count is not None and self._watched_count < len(_watched)
+        self.may_have_missed = self._watched_count < len(watched_orms)
         if self._in_earlier_attempt is None and self.has_queried:
             self._in_earlier_attempt = True  # As with `get_or_create`, the query may have found that attempt's row.
 
-    def _is_beside_refusal(self, pending: list[_Pending]) -> bool:
-        refusal = self._refusal
-        return refusal is not None and any(seen is not refusal and is_open() for seen, is_open in tuple(pending))
+    def _running_threads(self) -> Iterator[BaseException | None]:
+        """Yield the refusal that each running thread or pool call has seen."""
+        return (seen for test, seen in self._threads.copy().items() if (is_running := test()) and is_running())
 
     @property
     def may_commit(self) -> bool:
         """Whether a write before a refusal, or beside one, is in an open transaction."""
-        return self._is_beside_refusal(self._transactions)
+        refusal, transactions = self._refusal, self._transactions.copy().items()
+        return refusal is not None and any(seen is not refusal and is_open() for is_open, seen in transactions)
 
     @property
     def has_running_work(self) -> bool:
         """Whether a task or thread that has not seen the refusal may yet write."""
-        if self._refusal is None or not _watched:
+        if self._refusal is None or not watched_orms:
             return False
-        return self._is_beside_refusal(self._threads) or any(
+        return any(seen is not self._refusal for seen in self._running_threads()) or any(
             self in context.get(_recorders, ()) and context.get(_refusal_of_task) is not self._refusal
             for context in started_work.task_contexts(set(self._owners))
         )
@@ -192,7 +178,7 @@ class DatabaseWrites:
     @property
     def is_clean(self) -> bool:
         """Whether it is certain that no attempt so far has committed a write."""
-        is_running = any(is_running() for _, is_running in tuple(self._threads)) or self.has_running_work
+        is_running = any(True for _ in self._running_threads()) or self.has_running_work
         is_complete = self._in_earlier_attempt is False and not self.may_have_missed
         return is_complete and not is_running and not any(each.committed for each in self._writes)
 
@@ -245,51 +231,42 @@ _refusal_of_task: ContextVar[BaseException | None] = ContextVar("amends_refusal_
 _handed_over = threading.local()
 """Holds the refusal that a thread's starter had seen. `asyncio.to_thread` would hide a context variable."""
 _lock = threading.Lock()
-_unwatched: dict[str, Callable[[], None]] = {}
-"""For each ORM's module, the function that starts to watch it."""
-_watched: list[str] = []
-_is_enabled = threading.Event()
+watched_orms: list[str] = []
+"""The module of each ORM whose hooks are installed."""
 _uncommitted: WeakKeyDictionary[Connection, list[_Write | str]] = WeakKeyDictionary()
 """The writes of each open SQLAlchemy transaction, and between them the names of its savepoints."""
 
 
-def enable() -> None:
-    """Watch each ORM that the application has imported, or imports later."""
-    if not _is_enabled.is_set():
-        _unwatched.update({"django.db": _watch_django, "sqlalchemy.event": _watch_sqlalchemy})
-        _is_enabled.set()
-        _watch_loaded_orms()
-
-
 def watch_django_connections(connections: Iterable[BaseDatabaseWrapper]) -> None:
-    """Watch this thread's connections, which may have been opened before `enable`."""
-    if _is_enabled.is_set():
-        for each in connections:
-            if _on_django_statement not in each.execute_wrappers:
-                # `execute_wrapper()` removes the last entry, and one of the application's may be installed now.
-                each.execute_wrappers.insert(0, _on_django_statement)
+    """Watch connections that may have been opened before the first recording."""
+    for each in connections:
+        if _on_django_statement not in each.execute_wrappers:
+            # `execute_wrapper()` removes the last entry, and one of the application's may be installed now.
+            each.execute_wrappers.insert(0, _on_django_statement)
 
 
 def _watch_loaded_orms() -> None:
-    if any(module in sys.modules for module in tuple(_unwatched)):
-        with _lock:
-            for module in [each for each in _unwatched if each in sys.modules]:
-                if not _watched:
-                    started_work.follow_threads(_recorders.get, _follow_thread)
-                _unwatched[module]()
-                _watched.append(module)
-                del _unwatched[module]
+    for module, watch in (("django.db", _watch_django), ("sqlalchemy.event", _watch_sqlalchemy)):
+        if module in sys.modules and module not in watched_orms:
+            with _lock:
+                if module not in watched_orms:
+                    watch()
+                    if not watched_orms:
+                        started_work.follow_threads(_recorders.get, _follow_thread)
+                    watched_orms.append(module)
 
 
-def _follow_thread(is_running: Callable[[], bool]) -> Callable[[], AbstractContextManager[None]]:
+def _follow_thread(is_running: _Test) -> Callable[[], AbstractContextManager[None]]:
     recorders = _recorders.get()
     for each in recorders:
         each.add_thread(is_running)
-    return partial(_in_thread, recorders, recorders[-1].seen_refusal())
+    return partial(_in_thread, recorders, recorders[-1].seen_refusal(), is_running)
 
 
 @contextmanager
-def _in_thread(recorders: tuple[DatabaseWrites, ...], refusal: BaseException | None) -> Generator[None]:
+def _in_thread(
+    recorders: tuple[DatabaseWrites, ...], refusal: BaseException | None, _kept_alive: _Test
+) -> Generator[None]:
     outer = getattr(_handed_over, "refusal", None)
     token, _handed_over.refusal = _recorders.set(recorders), refusal
     try:
@@ -308,7 +285,7 @@ def _is_write(text: str) -> bool:
     return any(WRITE.match(text, start) for start in _statement_starts(text)) and not _OF_BARRIER.match(text)
 
 
-def _announce(text: str, may_commit: Callable[[], bool]) -> None:
+def _announce(text: str, may_commit: _Test) -> None:
     """Call this before the statement runs, because an insert that fails may have met an earlier attempt's row."""
     is_write = _is_write(text)
     for each in _recorders.get():
@@ -331,6 +308,8 @@ def _record(text: str, cursor: Any) -> _Write | None:
 
 
 def _watch_django() -> None:
+    from django.conf import settings
+    from django.db import connections
     from django.db.backends.base.base import BaseDatabaseWrapper
     from django.db.backends.signals import connection_created
 
@@ -338,6 +317,8 @@ def _watch_django() -> None:
     # Django lists only this thread's connections. Those of views and of the async ORM may be open already.
     found = (each for each in gc.get_objects() if issubclass(type(each), BaseDatabaseWrapper))
     watch_django_connections(each for each in found if hasattr(each, "execute_wrappers"))
+    if settings.configured:  # `gc.freeze`, as before a fork, hides objects from that search.
+        watch_django_connections(connections.all(initialized_only=True))
 
 
 def _on_django_connection(connection: BaseDatabaseWrapper, **_: Any) -> None:

@@ -2,6 +2,8 @@
 
 Threads inherit no context, and Python has no hook for their start. So `Thread.start` and the methods of the standard
 thread pools are wrapped, as tracing libraries do. The application's own context variables stay behind.
+
+The wrappers keep no call's arguments or result alive after the application has dropped them.
 """
 
 from __future__ import annotations
@@ -13,27 +15,25 @@ import site
 import socket
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import Context, ContextVar
 from functools import partial, wraps
 from multiprocessing.pool import ThreadPool
 from threading import Thread, current_thread
 from types import FrameType, MethodType
 from typing import TYPE_CHECKING, Any, Protocol
+from weakref import ref
 
 from amends._shared.threads import ThreadPool as OwnPool
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
+    from collections.abc import Callable, Iterator
 
 _OWN_PACKAGES = frozenset({"amends", "amends_coordinator"})
 _WAITS_FOR_TASK = asyncio.wait_for.__code__ if sys.version_info < (3, 12) else None
 """This coroutine only waits for another task, which may be the one that asks."""
 _CALLBACKS = ("callback", "error_callback")
 _POOL_METHODS = ("apply_async", "imap", "imap_unordered", "map", "map_async", "starmap", "starmap_async")
-
-in_started_thread: ContextVar[bool] = ContextVar("amends_in_started_thread", default=False)
-"""The block started this thread. A library's worker goes on to serve other code."""
 
 _is_starting_pool: ContextVar[bool] = ContextVar("amends_is_starting_pool", default=False)
 _application_packages: set[str] = set()
@@ -43,7 +43,10 @@ class Follower(Protocol):
     """Is told of work that the calling code hands to another thread."""
 
     def __call__(self, is_running: Callable[[], bool], /) -> Callable[[], AbstractContextManager[object]]:
-        """Return a function whose context manager encloses the work, in its thread."""
+        """Return a function whose context manager encloses the work, in its thread.
+
+        Only that function may keep `is_running` alive. The work drops it when it ends.
+        """
         ...
 
 
@@ -56,8 +59,11 @@ def follow_threads(is_followed: Callable[[], object], follow: Follower) -> None:
             setattr(pool, name, _following_submit(getattr(pool, name), is_followed, follow))
 
 
-def note_application(frame: FrameType | None) -> None:
-    """Count the frame's package as the application's, even if it is installed like a library."""
+def note_application() -> None:
+    """Count the package that has called amends as the application's, even if it is installed like a library."""
+    frame = inspect.currentframe()
+    while frame is not None and _package(frame) in _OWN_PACKAGES:
+        frame = frame.f_back
     if frame is not None:
         _application_packages.add(_package(frame))
 
@@ -85,17 +91,17 @@ def _following_start(
     @wraps(start)
     def following(thread: Thread) -> None:
         if is_followed() and thread.ident is None and not _is_starting_pool.get():
-            run, is_application = thread.run, _caller_test(inspect.currentframe())
+            run, is_application, started = thread.run, _caller_test(inspect.currentframe()), ref(thread)
 
             def is_running() -> bool:
-                """A library's worker stays alive when it is idle."""
-                is_other = thread is not current_thread() and thread.is_alive()
-                return is_other and (is_application() or (type(thread) is Thread and _runs_application(thread)))
+                """A library's worker stays alive when it is idle, so only the application's own threads count."""
+                other = started()
+                return other is not None and other is not current_thread() and other.is_alive() and is_application()
 
             enclose = follow(is_running)
 
-            def enclosed(_: Thread, /, *args: Any, **kwargs: Any) -> Any:
-                in_started_thread.set(True)
+            def enclosed(own: Thread, /, *args: Any, **kwargs: Any) -> Any:
+                vars(own).pop("run", None)  # a reference cycle
                 with enclose():
                     return run(*args, **kwargs)
 
@@ -113,12 +119,13 @@ def _following_submit(
         if not is_followed() or _pickles_calls(pool) or not (args or "func" in kwargs):
             return submit(pool, *args, **kwargs)
         function = args[0] if args else kwargs.pop("func")
-        result: Any = None
-        threads: list[Thread] = []
+        is_name_lookup, threads = function is socket.getaddrinfo, list[Thread]()
+        pending: Callable[[], object] = object
 
         def is_running() -> bool:
-            if function is socket.getaddrinfo or current_thread() in threads:
+            if is_name_lookup or current_thread() in threads:
                 return False
+            result = pending()
             is_done = result.done() if isinstance(result, Future) else getattr(result, "ready", lambda: True)()
             return bool(threads) or not is_done
 
@@ -137,6 +144,8 @@ def _following_submit(
             result = submit(pool, partial(enclosed, function), *args[1:], **kwargs)
         finally:
             _is_starting_pool.reset(token)
+        with suppress(TypeError):  # `map` returns a list
+            pending = ref(result)
         if isinstance(pool, ThreadPoolExecutor):
             _enclose_callbacks(result, enclosed)
         return result
@@ -151,6 +160,7 @@ def _enclose_callbacks(future: Future[Any], enclosed: Callable[..., Any]) -> Non
         add(partial(enclosed, fn))
 
     vars(future)["add_done_callback"] = add_done_callback
+    add(lambda done: vars(done).pop("add_done_callback"))  # A later callback runs in its caller's thread and context.
 
 
 def _pickles_calls(pool: object) -> bool:
@@ -166,30 +176,6 @@ def _caller_test(frame: FrameType | None) -> Callable[[], bool]:
         if callers[-1][0] in _OWN_PACKAGES or not frame.f_code.co_name.endswith("start"):
             break
     return lambda: any(_is_application(*each) for each in callers)
-
-
-def _runs_application(thread: Thread) -> bool:
-    with without_gc():
-        frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        while frame is not None and not _is_application(_package(frame), frame.f_code.co_filename):
-            frame = frame.f_back
-    return frame is not None
-
-
-@contextmanager
-def without_gc() -> Generator[None]:
-    """Keep a running thread's stack safe to read.
-
-    On Python 3.11, creating a frame object can start a collection. A finalizer may then release the GIL, and the other
-    thread frees the frame that is being read.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def _is_application(package: str, path: str) -> bool:

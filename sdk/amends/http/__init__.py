@@ -10,11 +10,8 @@ from importlib.util import find_spec
 if find_spec("httpx") is None:
     raise ModuleNotFoundError("amends.http needs httpx: install amends with its `http` extra", name="httpx")
 
-from amends._inference import database_writes as _database_writes
 from amends.http._options import SendOptions
 from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
 from amends.http._send import send
-
-_database_writes.enable()
 
 __all__ = ["HttpOutcomeUnknownError", "HttpRejected", "SendOptions", "send"]

@@ -43,7 +43,7 @@ class SendOptions(TypedDict, total=False):
         deadline_header: The header for the milliseconds left, "Request-Timeout-Ms" by default. None sends none.
         read_only: Whether the request changes nothing. By default that is true of GET, HEAD, OPTIONS and TRACE.
         ignore_database_writes: The step's earlier Django or SQLAlchemy writes may stay if it is refused, as for a log
-            or a cached token. Otherwise they turn a refusal into an unknown outcome.
+            or a cached token. Otherwise a refused step that made them is compensated.
         effect: The effect of a client-driven saga that this request performs.
     """
 

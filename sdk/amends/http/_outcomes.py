@@ -55,6 +55,7 @@ class HttpOutcomeUnknownError(OutcomeUnknownError):
 
     Attributes:
         response: The response, or None if none arrived.
+        rejection: The rejection that this error replaces because the step had written something, or None.
     """
 
     def __init__(self, message: str, response: httpx.Response | None = None) -> None:

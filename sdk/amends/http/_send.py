@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import threading
 import uuid
 from collections.abc import Coroutine
@@ -15,8 +14,7 @@ from weakref import WeakKeyDictionary
 import httpx
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from amends._client.effect import database_writes_of
-from amends._inference.started_work import note_application
+from amends._client.effect import watch_of
 from amends._shared.headers import ACTION_KEY_AGE, KEY_AGE
 from amends.http import _exchange
 from amends.http._options import DEADLINE_HEADER, HTTPX_OPTIONS, KEY_HEADER, SAFE_METHODS, SendOptions, check
@@ -67,14 +65,13 @@ def send(
         HttpRejected: The response matches `rejected`.
         TryLater: There was no connection, or the status is 429.
         WiringFault: The URL is invalid, the status is 401, 403 or 407, or the step's barrier cannot guard the write.
-        HttpOutcomeUnknownError: Anything else happened, or the request failed after another write of this step.
+        HttpOutcomeUnknownError: Anything else happened, or the request was refused after another write of this step.
         NotInStep: No step is running, and `effect` is not given.
         TypeError: An argument has the wrong type. Nothing was sent.
         ValueError: An argument is invalid. Nothing was sent.
     """
     _check_client(client)
     check(method, options)
-    note_application(getattr(inspect.currentframe(), "f_back", None))
     sending = _Call(client, method.upper(), url, options).run()
     return sending if isinstance(client, httpx.AsyncClient) else run_sync(sending)
 
@@ -106,7 +103,7 @@ class _StepScope:
         with _lock:
             if not isinstance(writes := step.state.writes, Writes):
                 state = step.state
-                writes = state.writes = Writes(state.database_writes, lambda: state.in_barrier_transaction)
+                writes = state.writes = Writes(state, lambda: state.in_barrier_transaction)
         self.writes = writes
 
     def obstacle_to_writes(self) -> str | None:
@@ -141,9 +138,8 @@ class _EffectScope:
 
     def __init__(self, effect: SagaEffect[Any]) -> None:
         self._effect, self.direction, self.key_uuid = effect, Direction.ACTION, effect.key_uuid
-        database_writes_of(effect).add_owner()
         with _lock:
-            self.writes = _writes_of_effects.setdefault(effect, Writes(database_writes_of(effect)))
+            self.writes = _writes_of_effects.setdefault(effect, Writes(watch_of(effect)))
 
     def obstacle_to_writes(self) -> str | None:
         return None
@@ -178,6 +174,7 @@ class _Call:
         self._client, self._method, self._given_url, self._options = client, method, url, options
         effect, name = options.get("effect"), options.get("name")
         self._scope = _StepScope(options) if effect is None else _EffectScope(effect)
+        self._scope.writes.request_began(in_effect=effect is not None)
         self._url = _absolute_url(client, url)
         self._what = method if self._url is None else describe(method, self._url, name)
         self._write: Write | None = None

@@ -8,10 +8,16 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import TYPE_CHECKING
 
 from amends._inference.database_writes import DatabaseWrites
+from amends._inference.started_work import note_application
 from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
 from amends.participant.errors import NotDone, Rejected
+
+if TYPE_CHECKING:
+    from amends._client.effect import Watch
+    from amends.participant.context import CallState
 
 MAX_SETTLE_S, SETTLE_POLL_S = 10.0, 0.02
 """A refusal waits for the step's other tasks and threads, for at most half of the time left."""
@@ -46,16 +52,17 @@ class Writes:
     """The writes of one handler call or effect. Thread-safe.
 
     Args:
-        database: The call's database writes, if they are recorded.
+        watch: Says whether the database writes count, and holds their record.
         in_barrier: Whether a barrier's transaction is open. A refusal rolls it back.
 
     Attributes:
         closed: The effect was reported as rejected, so nothing more may be sent.
     """
 
-    def __init__(self, database: DatabaseWrites | None, in_barrier: Callable[[], bool] = bool) -> None:
-        self._in_barrier = in_barrier
-        self.closed, self._database = False, database or DatabaseWrites()
+    def __init__(self, watch: CallState | Watch, in_barrier: Callable[[], bool] = bool) -> None:
+        self.closed, self._in_barrier = False, in_barrier
+        # There is no record if the block itself imported `amends.http`. A new one reports that it has missed writes.
+        self._database = (watch.database_writes or DatabaseWrites()) if watch.counts_database_writes else None
         self._lock = threading.Lock()
         self._writes: list[Write] = []
         self._latest_by_key: dict[str | None, Write] = {}
@@ -76,8 +83,17 @@ class Writes:
             self._latest_by_key[write.key] = write
             self._writes.append(write)
 
+    def request_began(self, *, in_effect: bool) -> None:
+        """Tell the record of database writes who sends a request."""
+        if self._database is not None:
+            note_application()
+            if in_effect:  # The task that opened the block may be another one.
+                self._database.add_owner()
+
     def request_ended(self, refusal: NotDone | None, *, ignore_database_writes: bool) -> None:
         """Let the database writes so far contradict a refusal, once they are committed."""
+        if self._database is None:
+            return
         if not ignore_database_writes:
             self._database.count(refusal)
         elif refusal is not None:
@@ -88,7 +104,7 @@ class Writes:
         limit_s = MAX_SETTLE_S if remaining_s is None else min(MAX_SETTLE_S, remaining_s / 2)
         now = time.monotonic if blocking else asyncio.get_running_loop().time
         end_s = now() + limit_s
-        while self._database.has_running_work and now() < end_s:
+        while self._database is not None and self._database.has_running_work and now() < end_s:
             if blocking:
                 time.sleep(SETTLE_POLL_S)  # noqa: ASYNC251 - a sync handler has no loop
             else:
@@ -113,13 +129,8 @@ class Writes:
         return None if why is None else _unknown(refusal, why)
 
     def _database_doubt(self, *, in_open_transactions: bool) -> str | None:
-        self._database.forbid_late_writes()  # first, so that a concurrent write either fails or is seen
-        why = self._database_effect(in_open_transactions=in_open_transactions)
-        self._database.forbid_late_writes(why is None)
-        return why
-
-    def _database_effect(self, *, in_open_transactions: bool) -> str | None:
-        database = self._database
+        if (database := self._database) is None:
+            return None
         is_running = database.has_running_work  # first, because a thread may write just before it ends
         may_commit = database.may_commit and not self._in_barrier()
         if may_commit or (database.executed if in_open_transactions else database.committed):
@@ -149,17 +160,31 @@ class Writes:
             if running is not None:
                 return HttpOutcomeUnknownError(f"the handler returned without awaiting {running.what}")
         is_promise = isinstance(error, Rejected) and error.sealed and not isinstance(error, HttpRejected)
-        if not isinstance(error, NotDone) or is_promise:
-            return error
-        if doubt := self.doubt(error):
-            return doubt
-        if why := self._database_doubt(in_open_transactions=False):
-            return _unknown(error, why)
-        if isinstance(error, HttpRejected) and self._database.in_earlier_attempt:
-            error.sealed = False  # The API's seal does not cover the database.
+        if isinstance(error, NotDone) and not is_promise:
+            error = self.doubt(error) or self._review_database(error)
+        if isinstance(error, HttpOutcomeUnknownError) and error.rejection is not None and not self._has_ended():
+            error.rejection = None  # A compensation could overtake that work, and a retry may settle it.
         return error
+
+    def _review_database(self, refusal: NotDone) -> BaseException:
+        if why := self._database_doubt(in_open_transactions=False):
+            return _unknown(refusal, why)
+        if isinstance(refusal, HttpRejected) and self._database is not None and self._database.in_earlier_attempt:
+            refusal.sealed = False  # The API's seal does not cover the database.
+        return refusal
+
+    def _has_ended(self) -> bool:
+        """Whether every request has a known outcome, and no database write can still commit."""
+        database = self._database
+        if database is not None and (database.has_running_work or (database.may_commit and not self._in_barrier())):
+            return False
+        return all(each.state in {State.SUCCEEDED, State.NOT_DONE} for each in self._writes)
 
 
 def _unknown(refusal: NotDone, why: str) -> HttpOutcomeUnknownError:
+    rejection = refusal if isinstance(refusal, Rejected) else None
     response = refusal.response if isinstance(refusal, HttpRejected) else None
-    return HttpOutcomeUnknownError(f"{refusal}; the outcome is unknown, because {why}", response)
+    reason = "" if rejection is None else f" ({rejection.reason})"
+    error = HttpOutcomeUnknownError(f"{refusal}{reason}; the outcome is unknown, because {why}", response)
+    error.rejection = rejection
+    return error

@@ -59,13 +59,18 @@ def status(code: grpc.StatusCode, text: str, trailers: Trailers = (), detail: Me
 
 
 def rejected(refusal: Rejected, *, participant: str) -> Refusal:
-    """Encode a rejection, with its reason and metadata in `ErrorInfo`."""
+    """Encode a rejection."""
+    trailers = ((headers.SEALED, "1"),) if refusal.sealed else ()
+    return _with_reason(refusal, participant, refusal.code, refusal.message, trailers)
+
+
+def _with_reason(refusal: Rejected, participant: str, code: grpc.StatusCode, text: str, trailers: Trailers) -> Refusal:
+    """Build a status with a rejection's reason and metadata in `ErrorInfo`."""
     info = error_details_pb2.ErrorInfo(domain=participant, reason=cut_utf8(refusal.reason, REASON_LIMIT_BYTES).decode())
     info.metadata.update(fit_metadata(refusal.metadata, METADATA_LIMIT_BYTES))
     if len(info.metadata) < len(refusal.metadata):
         log.warning("dropped entries of a rejection's metadata to stay within %d bytes", METADATA_LIMIT_BYTES)
-    text = _cut_message(refusal.message, TEXT_LIMIT_BYTES // 2) if info.metadata else refusal.message
-    return status(refusal.code, text, ((headers.SEALED, "1"),) if refusal.sealed else (), info)
+    return status(code, _cut_message(text, TEXT_LIMIT_BYTES // 2) if info.metadata else text, trailers, info)
 
 
 def try_later(refusal: TryLater) -> Refusal:
@@ -93,9 +98,12 @@ def aborted(text: str) -> Refusal:
     return status(grpc.StatusCode.ABORTED, text)
 
 
-def masked(source: str, error: BaseException) -> Refusal:
+def masked(source: str, error: BaseException, *, participant: str = "") -> Refusal:
     """Report an unexpected exception by type only. Its message stays in the participant's log."""
     if isinstance(error, OutcomeUnknownError):
+        if error.rejection is not None:
+            no_retry = ((headers.RETRY, "no"),)
+            return _with_reason(error.rejection, participant, grpc.StatusCode.UNKNOWN, str(error), no_retry)
         return status(grpc.StatusCode.UNKNOWN, str(error))
     return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
 

@@ -132,7 +132,8 @@ class CallState:
     marks_attached: bool = False
     thread_id: int | None = None  # of a sync handler
     writes: RemoteWrites | None = None
-    database_writes: DatabaseWrites | None = None  # of an action
+    counts_database_writes: bool = False  # an action whose service has promised nothing about them
+    database_writes: DatabaseWrites | None = None  # of such an action, if `amends.http` was imported before it began
 
 
 @dataclass(frozen=True, slots=True)

@@ -139,7 +139,14 @@ class WiringFault(NotDone):
 
 
 class OutcomeUnknownError(AmendsError):
-    """An unknown outcome whose message holds no secret. Unlike other exceptions' messages, it is sent to the saga."""
+    """An unknown outcome whose message holds no secret. Unlike other exceptions' messages, it is sent to the saga.
+
+    Attributes:
+        rejection: The rejection that came after part of the step's work, if a retry would not help. The coordinator
+            then compensates the step at once, and keeps the rejection's reason.
+    """
+
+    rejection: Rejected | None = None
 
 
 class NotInStep(AmendsError):

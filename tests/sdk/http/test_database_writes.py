@@ -1,6 +1,7 @@
 """A refused request is no rejection if the step has committed a database write before it (S3, S4)."""
 
 import asyncio
+import gc
 import inspect
 import operator
 import subprocess
@@ -8,10 +9,11 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, ContextVar
 from functools import partial
 from multiprocessing.pool import ThreadPool
 from types import SimpleNamespace
+from weakref import WeakSet
 
 import httpx
 import pytest
@@ -23,15 +25,18 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import amends.django
-from amends import AmendsError, Rejected, Service, StepRejected, TryLater, barrier
-from amends._inference.database_writes import DatabaseWrites, django_statement_text
+from amends import Rejected, Saga, Service, StepRejected, TryLater, barrier
+from amends._inference.database_writes import DatabaseWrites
+from amends._shared.sql_text import django_statement_text
 from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes, send
-from amends.testing import Rehearsal, run
-from tests.sdk.http.test_sagas import Stay
+from amends.testing import OperatorRequiredError, Rehearsal, run
+from amends.v1.saga_pb2 import DeadLetter
+from tests.sdk.http.test_sagas import Stay, mocked
 from tests.support.barrier.django_rig import django_rig_at
 from tests.support.barrier.fixtures import sqlite_url
 from tests.support.barrier.function_steps import Held, Seat, process
 from tests.support.barrier.stage import Step, rig_at
+from tests.support.processes import CHECKOUT
 from tests.support.waiting import eventually
 
 __all__ = ["sqlite_url"]
@@ -385,18 +390,79 @@ async def test_refusal_waits_for_the_work_beside_it(is_waiting, orm, engine, in_
     assert (answer.split()[0], count(engine)) == (status, writes)
 
 
-async def test_late_write_of_a_timer_fails_after_the_rejection(engine):
-    write, contexts = SqlAlchemyOrm(SimpleNamespace(sessions=None), engine).execute, []
+async def test_shared_batch_that_a_declined_step_scheduled_is_written(orm, engine):
+    """The timer inherits the declined step's context, but its batch also holds the rows of other sagas."""
+    due, written = asyncio.Event(), asyncio.get_running_loop().create_future()
 
-    def action():
-        contexts.append(copy_context())  # as `call_later` and anyio's workers do
-        request()
+    def flush():
+        if not due.is_set():
+            asyncio.get_running_loop().call_later(0.01, flush)
+        else:
+            written.set_result(asyncio.ensure_future(asyncio.to_thread(closing, orm.execute)))
+
+    async def action():
+        asyncio.get_running_loop().call_later(0.01, flush)
+        await request(client_class=httpx.AsyncClient)
 
     async with serve(action) as call:
         assert (await call("action")).split()[0] == REJECTED
-    with pytest.raises(AmendsError, match="its step was refused"):
-        contexts[0].run(write)
-    assert count(engine) == 0
+        due.set()
+        await (await written)
+    assert count(engine) == 1
+
+
+class Result:
+    """Stands for a large value."""
+
+
+class Reader(threading.Thread):
+    def run(self):
+        self.result = self.work()
+
+
+async def in_thread_with_attribute(work):
+    thread = Reader()
+    thread.work = work
+    thread.start()
+    thread.join()
+
+
+async def in_pool_with_result(work):
+    with Context().run(ThreadPool, 1) as pool:
+        pool.apply_async(work).get(30)
+
+
+@pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor, in_thread_with_attribute, in_pool_with_result])
+async def test_watcher_keeps_no_finished_call_alive(engine, in_thread):
+    """The results must go without a garbage collection, which large values do not trigger."""
+    alive, counts = WeakSet(), []
+
+    def read(argument):
+        alive.update([argument, result := Result()])
+        return result
+
+    async def action():
+        for _ in range(20):
+            await in_thread(partial(read, Result()))
+        counts.append(len(alive))
+        await request(client_class=httpx.AsyncClient)
+
+    async with serve(action) as call:
+        gc.disable()
+        try:
+            assert (await call("action")).split()[0] == REJECTED
+        finally:
+            gc.enable()
+    assert counts[0] <= 8  # A worker may not yet have dropped its latest call.
+
+
+async def test_refusal_waits_for_a_timer_thread(is_waiting, orm, engine):
+    def action():
+        threading.Timer(0, closing, [lambda: is_waiting.wait(30) and orm.execute()]).start()
+        request()
+
+    async with serve(action) as call:
+        assert ("had written to a database" in await call("action"), count(engine)) == (True, 1)
 
 
 async def test_worker_task_that_a_refused_step_started_goes_on_writing(short_wait, orm, engine):
@@ -613,9 +679,11 @@ def test_statement_need_not_be_a_string(sql):
 
 
 IMPORT_ORDER = """
-import asyncio, importlib, sys
+import asyncio, sys
 from concurrent.futures import ThreadPoolExecutor
-from amends._inference.database_writes import DatabaseWrites
+import httpx
+from amends import Service
+from tests.support.barrier.function_steps import Seat, process
 
 if sys.argv[1] == "early":
     import amends.http
@@ -623,17 +691,27 @@ from django.conf import settings
 from django.db import connection
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+service = Service("notes.Late")
+
+
+@service.step
+async def hold(request: Seat) -> None:
+    await asyncio.to_thread(lambda: connection.cursor().execute("INSERT INTO notes VALUES (1)"))
+    from amends.http import send
+
+    api = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(402)))
+    await send(api, "POST", "http://127.0.0.1", rejected={402: "DECLINED"})
+
+
+@hold.compensate
+def release(request: Seat, held: None) -> None: ...
 
 
 async def main():
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     await asyncio.to_thread(lambda: connection.cursor().execute("CREATE TABLE notes (id int)"))
-    writes = DatabaseWrites()
-    with writes.recording():
-        await asyncio.to_thread(lambda: connection.cursor().execute("INSERT INTO notes VALUES (1)"))
-        importlib.import_module("amends.http")
-        writes.count()
-    print(writes.committed, writes.may_have_missed)
+    async with process(service, Seat("a")) as call:
+        print(await call("action"))
 
 
 asyncio.run(main())
@@ -641,9 +719,10 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("order", "seen"), [("early", "True False"), ("late", "False True")])
-def test_no_import_order_hides_a_write_on_an_open_connection_of_another_thread(order, seen):
-    assert subprocess.check_output([sys.executable, "-c", IMPORT_ORDER, order], text=True, timeout=120).strip() == seen
+@pytest.mark.parametrize(("order", "why"), [("early", "had written to a database"), ("late", "first imported during")])
+def test_no_import_order_hides_a_write_on_an_open_connection_of_another_thread(order, why):
+    command = [sys.executable, "-c", IMPORT_ORDER, order]
+    assert why in subprocess.check_output(command, text=True, timeout=120, cwd=CHECKOUT)
 
 
 @pytest.mark.parametrize("is_beside", [False, True])
@@ -699,3 +778,53 @@ def test_default_executor_of_a_virtual_loop_is_followed(engine):
             return await call("action")
 
     assert run(main).split()[0] == UNKNOWN
+
+
+def declined_after_a_pending_row(engine, *, is_pivot=False, **options):
+    """Run a saga whose step inserts a row and is then declined. Return the settled saga and the requests."""
+    service = Service("notes.PendingPivot" if is_pivot else "notes.Pending", **options)
+    api = mocked({"/charges": 402}, seen := [])
+
+    def execute(sql):
+        with engine.begin() as connection:
+            connection.execute(text(sql))
+
+    @service.step
+    async def charge(request: Stay) -> None:
+        execute(INSERT)
+        await send(api, "POST", "/charges", rejected={402: "DECLINED"})
+
+    saga = Saga("sale", input=Stay)
+    if is_pivot:
+        saga.pivot("charge", charge(saga.input))
+    else:
+
+        @charge.compensate
+        async def erase(request: Stay, _: None) -> None:
+            execute("DELETE FROM notes")
+
+        saga.step("charge", charge(saga.input))
+
+    async def main():
+        async with Rehearsal({"notes": [service]}) as rehearsal:
+            with suppress(OperatorRequiredError):
+                await rehearsal.run(saga, Stay(), saga_id="s")
+            return await rehearsal.client.get("s")
+
+    return run(main), seen
+
+
+def test_action_that_wrote_is_sent_once_keeps_its_reason_and_is_compensated(engine):
+    end, seen = declined_after_a_pending_row(engine)
+    assert (end.state, end.failure.reason, seen, count(engine)) == (end.STATE_COMPENSATED, "DECLINED", ["/charges"], 0)
+
+
+def test_pivot_that_wrote_stays_unknown(engine):
+    end, _ = declined_after_a_pending_row(engine, is_pivot=True)
+    assert [each.reason for each in end.dead_letters] == [DeadLetter.REASON_OUTCOME_UNKNOWN]
+    assert "DECLINED" in end.dead_letters[0].last_error
+
+
+def test_write_of_a_service_that_ignores_writes_stays(engine):
+    end, seen = declined_after_a_pending_row(engine, ignore_database_writes=True)
+    assert (end.failure.reason, seen, count(engine)) == ("DECLINED", ["/charges"], 1)

@@ -132,15 +132,23 @@ def test_deadline_runs_on_virtual_time():
     assert "before the deadline" in saga.failure.message
 
 
-@pytest.mark.parametrize("refusal", [Rejected("no"), TryLater("no"), WiringFault("no")], ids=repr)
-def test_handlers_own_refusal_after_a_write_is_compensated(refusal):
+@pytest.mark.parametrize(
+    ("refusal", "reason"),
+    [
+        (Rejected("no", reason="FULL"), "FULL"),
+        (TryLater("no"), "OUTCOME_UNKNOWN"),
+        (WiringFault("no"), "OUTCOME_UNKNOWN"),
+    ],
+    ids=repr,
+)
+def test_handlers_own_refusal_after_a_write_is_compensated(refusal, reason):
     client = mocked({}, seen := [])
 
     async def book():
         await send(client, "POST", "/do")
         raise refusal
 
-    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == ("OUTCOME_UNKNOWN", "/undo")
+    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == (reason, "/undo")
 
 
 def test_handlers_own_sealed_rejection_counts_after_a_write():
@@ -165,7 +173,20 @@ def test_refusal_beside_another_write_is_compensated(order):
             finally:
                 await send(client, "POST", "/do", name="other")
 
-    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == ("OUTCOME_UNKNOWN", "/undo")
+    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == ("SOLD_OUT", "/undo")
+    assert sorted(seen) == ["/do", "/full", "/undo"]
+
+
+def test_refusal_after_an_unanswered_write_is_retried():
+    """The compensation could overtake that write, and a retry may settle it."""
+    client = mocked({"/do": 500, "/full": 422}, seen := [])
+
+    async def book():
+        with suppress(HttpOutcomeUnknownError):
+            await send(client, "POST", "/do", name="other")
+        await send(client, "POST", "/full", rejected=SOLD_OUT)
+
+    assert (rehearse(book, nothing)[0], seen.count("/full") > 1) == ("OUTCOME_UNKNOWN", True)
 
 
 @pytest.mark.slow

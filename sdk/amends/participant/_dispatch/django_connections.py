@@ -21,7 +21,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from amends._inference.database_writes import watch_django_connections
+from amends._inference import database_writes
 from amends._shared import django_pools
 from amends.participant._wire import log
 
@@ -58,7 +58,7 @@ def is_configured() -> bool:
 def around_sync_call() -> Generator[None]:
     """Wrap a sync handler and its guard, in their thread."""
     before = _own_connections()
-    watch_django_connections(before)
+    _watch_if_needed(before)
     with _lock:
         _idle.difference_update(before)
     held = [each for each in before if each.in_atomic_block]
@@ -122,6 +122,11 @@ def _own_connections() -> list[BaseDatabaseWrapper]:
     return list(connections.all(initialized_only=True))
 
 
+def _watch_if_needed(connections: list[BaseDatabaseWrapper]) -> None:
+    if "django.db" in database_writes.watched_orms:
+        database_writes.watch_django_connections(connections)
+
+
 def _for_each(connections: list[BaseDatabaseWrapper], work: Callable[[BaseDatabaseWrapper], None]) -> None:
     """An error must not replace the reply of a call that has committed."""
     for each in connections:
@@ -183,7 +188,7 @@ def _shared_connections() -> list[BaseDatabaseWrapper]:
     from django.db import connections
 
     found = list(connections.all())
-    watch_django_connections(found)
+    _watch_if_needed(found)
     with _lock:
         _shared.update(found)
     return [each for each in found if not each.in_atomic_block]

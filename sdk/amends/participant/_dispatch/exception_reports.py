@@ -61,10 +61,10 @@ class ExceptionReporter:
     def report(self, source: str, error: BaseException) -> wire.Refusal:
         """Record the exception, and return the status to send."""
         self.record(error)
-        refusal = wire.masked(source, error)
+        refusal = wire.masked(source, error, participant=self.participant)
         if self.participant not in tuple(DEV_INSTANCES.values()):  # another thread may change it
             return refusal
-        return replace(refusal, trailers=((headers.EXCEPTION, _summary(error)),))
+        return replace(refusal, trailers=(*refusal.trailers, (headers.EXCEPTION, _summary(error))))
 
 
 def _origin(error: BaseException) -> tuple[object, ...]:

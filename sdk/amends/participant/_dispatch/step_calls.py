@@ -23,11 +23,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 import threading
 from collections.abc import Awaitable, Coroutine
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
 
 import grpc
@@ -100,8 +101,11 @@ class StepCalls:
         self._limiter, self._late_results = Limiter(threads), LateResults()
         self._slow_methods: set[str] = set()
         self._guarded_methods: set[str] = set()
-        self._earlier_attempts = EarlierAttempts()
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
+
+    @cached_property
+    def _earlier_attempts(self) -> EarlierAttempts:
+        return EarlierAttempts()
 
     async def answer(self, call: Call) -> Verdict:
         """Run a call and return what to send."""
@@ -234,12 +238,15 @@ class StepCalls:
             return self.exceptions.report(f"the handler of {call.method.name}", error)
 
     async def _run_recorded(self, call: Call, step: StepContext | None) -> Verdict:
-        """Run the handler, and record an action's database writes for `amends.http`."""
+        """Run the handler, and record the database writes of an undeclared action for `amends.http`."""
         run = _run_with_django if django_connections.is_configured() else _run
         if step is None or step.direction is not Direction.ACTION or step.kind is StepKind.READ_ONLY:
             return await run(call, step)
         if step.kind in {StepKind.COMPENSATABLE, StepKind.PIVOT}:
             step.state.needs_row = partial(servicer_relies_on_row, call.method.name, call.method.behaviour)
+        step.state.counts_database_writes = not call.method.ignore_database_writes
+        if call.method.ignore_database_writes or "amends.http" not in sys.modules:
+            return await run(call, step)
         attempt = call.method.name, step.ledger_key, step.attempt
         writes = step.state.database_writes = self._earlier_attempts.recorder(*attempt)
         try:
@@ -395,7 +402,7 @@ def doubt_of_status(step: StepContext, code: grpc.StatusCode) -> BaseException |
     """Return the error that replaces a rejection code on the context, if the handler's writes contradict it."""
     if step.state.writes is None or not is_rejection(step, code):
         return None
-    refusal = Rejected(f"the handler ended with {code.name}")
+    refusal = Rejected(f"the handler ended with {code.name}", reason=code.name)
     reviewed = step.state.writes.review(refusal)
     return None if reviewed is refusal else reviewed
 

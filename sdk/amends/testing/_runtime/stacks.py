@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import threading
 import traceback
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from amends._inference.started_work import without_gc
-
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Generator, Iterator, Sequence
     from types import FrameType
 
 FRAMES_SHOWN = 4
@@ -34,12 +34,28 @@ def task_frames(task: asyncio.Task[Any]) -> list[FrameType]:
     return frames
 
 
+@contextmanager
+def _without_gc() -> Generator[None]:
+    """Keep a running thread's stack safe to read.
+
+    On Python 3.11, creating a frame object can start a collection. A finalizer may then release the GIL, and the other
+    thread frees the frame that is being read.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
 def thread_frames() -> dict[threading.Thread, FrameType]:
     """Return the innermost frame of every other thread, except watchdogs."""
     others = [each for each in threading.enumerate() if each.name != WATCHDOG and each.ident != threading.get_ident()]
     if not others:
         return {}
-    with without_gc():
+    with _without_gc():
         frames = sys._current_frames()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - documented
     frames.pop(threading.get_ident(), None)  # this frame would refer to itself
     return {each: frames[each.ident] for each in others if each.ident in frames}
@@ -48,7 +64,7 @@ def thread_frames() -> dict[threading.Thread, FrameType]:
 def callers(frame: FrameType | None) -> list[FrameType]:
     """Return a frame and its callers, innermost first."""
     frames: list[FrameType] = []
-    with without_gc():
+    with _without_gc():
         while frame is not None:
             frames.append(frame)
             frame = frame.f_back
