@@ -87,7 +87,8 @@ def has_calls(principal: Principal) -> bool:
 
 
 def _services(plan: Plan) -> frozenset[str]:
-    return frozenset(call.method.partition("/")[0] for call in plan.calls() if call.method != EFFECT_METHOD)
+    called = frozenset(call.method.partition("/")[0] for call in plan.calls() if call.method != EFFECT_METHOD)
+    return called | {plan.built_by} if plan.built_by else called
 
 
 def require_calls(principal: Principal, request: Message) -> None:

@@ -24,10 +24,11 @@ from amends_coordinator.definitions.bindings.builders import (
     StepMessages,
 )
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
-from amends_coordinator.definitions.bindings.entry import entry_checks
+from amends_coordinator.definitions.bindings.entry import check_absences, entry_checks
 from amends_coordinator.definitions.bindings.flow import FlowReaders, check_single_answer
 from amends_coordinator.definitions.bindings.response_reads import response_reads
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
+from amends_coordinator.definitions.builders import builders_of
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Path, Sender, complete
 from amends_coordinator.definitions.payloads.repeats import is_repeat, with_removed_fields
@@ -83,6 +84,7 @@ class CompiledDefinition:
         self._scope = scope
         self._has_python_input = class_rules(scope.input) is not None
         self._entry_checks = entry_checks(definition, schema)
+        self.payload_builders = builders_of(definition, schema)
         self._requests = dict(_requests(definition, self.plan, self._types))
         self._builders = {key: Builder(request, place, scope) for key, (request, place) in self._requests.items()}
         self._output = _output_builder(definition, schema, scope)
@@ -150,11 +152,12 @@ class CompiledDefinition:
         return self._output.build(saga, is_large=self.output_size.copy_count * saga.payload_bytes > LARGE_MESSAGE_BYTES)
 
     def canonical_input(
-        self, type_name: str, value: bytes, *, sender: Sender = Sender.SDK, is_new: bool = True
+        self, type_name: str, value: bytes, *, sender: Sender = Sender.SDK, is_new: bool = True, unbuilt: bool = False
     ) -> bytes:
         """Complete and reserialize an input. Raises `PayloadError` if it is invalid.
 
-        Unless the input `is_new`, it only has to be compared with a stored one.
+        Unless the input `is_new`, it only has to be compared with a stored one. An `unbuilt` one goes to its builder,
+        whose result gets the remaining checks.
         """
         if not has_type(self._scope.input, type_name, value, may_be_renamed=not is_new):
             raise PayloadError(
@@ -163,10 +166,13 @@ class CompiledDefinition:
         try:
             parsed = self._parse_input(value)
             if self._has_python_input:
-                gaps = complete(parsed, "input", sender=sender)
-                if is_new:
+                gaps = complete(parsed, "input", sender=sender, constrained=not self.plan.built_by)
+                if unbuilt:
+                    check_absences(gaps)
+                elif is_new:
                     self._entry_checks[""].check(parsed, gaps, "input")
-            self._scope.flow.check_item_counts(parsed)
+            if is_new and not unbuilt:
+                self._scope.flow.check_item_counts(parsed)
             return parsed.SerializeToString(deterministic=True)
         except DecodeError as error:
             raise PayloadError(f"the bytes don't parse as {self.input_type}; send a message of that type") from error
@@ -193,10 +199,12 @@ class CompiledDefinition:
         stored: bytes | None = None,
         sender: Sender = Sender.SDK,
         is_declared: bool = False,
+        unbuilt: bool = False,
     ) -> bytes:
         """Complete and reserialize a signal, or return the `stored` one if it is equal. Raises `PayloadError`.
 
-        `is_declared` says that the step takes `type_name` in another version of this definition.
+        `is_declared` says that the step takes `type_name` in another version of this definition. For `unbuilt`, see
+        `canonical_input`.
         """
         waits = [each.name for each in self.plan.steps if isinstance(each.form, SignalPlan)]
         if step in self.plan.sleeps:
@@ -209,14 +217,17 @@ class CompiledDefinition:
             raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
         try:
             parsed = message_class(wanted).FromString(value)
-            gaps = complete(parsed, "payload", sender=sender)
+            gaps = complete(parsed, "payload", sender=sender, constrained=not self.plan.built_by)
             canonical = parsed.SerializeToString(deterministic=True)
         except (DecodeError, EncodeError) as error:
             raise PayloadError(f"the bytes are not a valid {wanted.full_name}", path="payload") from error
         if stored is not None and is_repeat(wanted, stored, canonical):
             return stored
-        self._check_answers(StepName(step), parsed, "payload")
-        self._entry_checks[step].check(parsed, gaps, "payload")
+        if unbuilt:
+            check_absences(gaps)
+        else:
+            self._check_answers(StepName(step), parsed, "payload")
+            self._entry_checks[step].check(parsed, gaps, "payload")
         return canonical
 
     def canonical_response(self, step: StepName, value: bytes) -> bytes:

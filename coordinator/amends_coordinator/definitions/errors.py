@@ -126,7 +126,17 @@ class ViolationList:
             raise InvalidDefinitionError(tuple(sorted(self._violations, key=_place)))
 
 
-PARTS = ("", "name", "input_type", "output_type", "timeout", "compensation_failure_policy", "steps", "on_compensated")
+PARTS = (
+    "",
+    "name",
+    "input_type",
+    "output_type",
+    "timeout",
+    "compensation_failure_policy",
+    "built_by",
+    "steps",
+    "on_compensated",
+)
 PLACE = re.compile(r"(?P<part>[a-z_]*)(?:\[(?P<index>[0-9]+)\])?")
 
 

@@ -22,7 +22,7 @@ from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.builders import source_of
-from amends_coordinator.definitions.bindings.entry import entry_checks
+from amends_coordinator.definitions.bindings.entry import DECLARE, entry_checks
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.errors import Violation, clip
 from amends_coordinator.definitions.plans import plan_of
@@ -82,6 +82,7 @@ class Explanation:
     name: str
     version: str
     input_type: str
+    built_by: str
     output_type: str
     output: tuple[str, ...]
     timeout: str
@@ -99,6 +100,7 @@ def explain(resolved: pb.SagaDefinition) -> Explanation:
         name=resolved.name,
         version=resolved.version,
         input_type=resolved.input_type,
+        built_by=resolved.built_by,
         output_type=resolved.output_type,
         output=tuple(origins(resolved.output, schema.message(resolved.output_type), schema.pool))
         if resolved.output_type
@@ -332,11 +334,11 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
 def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Violation]:
     places = {step.name: f"steps[{index}].signal" for index, step in enumerate(resolved.steps)}
     for name, checks in entry_checks(resolved, schema).items():
-        if fields := checks.unchecked_fields():
+        if not resolved.built_by and (fields := checks.unchecked_fields()):
             yield Violation(
                 places.get(name, "input_type"),
                 f"the saga reads {', '.join(fields)}, but no validator checks a payload that is sent as JSON;"
-                " pass the whole payload to the first step that uses it",
+                f" {DECLARE}",
             )
     polls = [step for step in resolved.steps if form_of(step) is Form.POLL]
     polled = {each.step_response.step for step in polls for each in step.action.request.bindings}

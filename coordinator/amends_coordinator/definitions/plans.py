@@ -43,7 +43,7 @@ WEAKEST_FIRST = (Guarantee.NONE, Guarantee.KEY, Guarantee.BARRIER)
 def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan:
     """Return a resolved definition's plan. `schema` tells whether methods declare their guarantees."""
     schema = schema or Schema(definition.descriptors)
-    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy)
+    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy).removesuffix("_BUILT")
     read = frozenset(_steps_whose_response_is_read(definition))
     flow = FlowReaders(definition, schema)
     return Plan(
@@ -55,6 +55,7 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
         on_compensated=tuple(
             _with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.on_compensated
         ),
+        built_by=definition.built_by,
     )
 
 

@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.engine.building import build_payload
 from amends_coordinator.engine.client_driven import ClientRunner
 from amends_coordinator.engine.cluster.membership import Membership
 from amends_coordinator.engine.cluster.retention import Retention
@@ -23,12 +24,13 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.registry.routing import VersionRouter
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports import ledger as ledgers
     from amends_coordinator.ports.clock import Clock, Ids
-    from amends_coordinator.ports.engine import StartRequest
+    from amends_coordinator.ports.engine import BuildRequest, StartRequest
     from amends_coordinator.ports.participants import Directory, Participants
     from amends_coordinator.ports.telemetry import Telemetry
 
@@ -67,7 +69,7 @@ class Engine:
             detects_pauses=detects_pauses,
             router=router,
         )
-        self._catalog = catalog
+        self._catalog, self._ids = catalog, ids
         quota = max(1, int(settings.max_running_sagas * QUOTA_FRACTION))
         self._quotas = Quotas(quota, self._context.clock, self._context.memory, on_slots_freed=self._quota_freed)
         self._supervisor = Supervisor(
@@ -159,6 +161,9 @@ class Engine:
 
     async def start(self, request: StartRequest) -> ledgers.Started:
         return await self._starts.start(request)
+
+    async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes:
+        return await build_payload(self._context, self._catalog.compiled(definition), request, self._ids.saga_id())
 
     async def wait(
         self, saga_id: SagaId, *, timeout_s: float, step: StepName | None = None

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import WAIT_FORMAT, Saga
+from amends_coordinator.core.model.saga import BUILD_FORMAT, WAIT_FORMAT, Saga
+from amends_coordinator.definitions.payloads.repeats import sent_digest
 from amends_coordinator.engine.execution.quotas import QuotaReservation, quota_names
 from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
@@ -187,7 +188,7 @@ class Starter:
             tracestate=request.tracestate,
             baggage=request.baggage,
             metadata=request.metadata,
-            format=WAIT_FORMAT if plan.needs_wait_format else 1,
+            format=BUILD_FORMAT if plan.built_by else WAIT_FORMAT if plan.needs_wait_format else 1,
         )
 
     async def _insert(
@@ -198,11 +199,12 @@ class Starter:
         owner: NodeId | None,
         waits_for: WaitReason | None,
     ) -> ledgers.Started:
+        sent = definition.plan.built_by and sent_digest(definition.schema.message(definition.input_type), saga.input)
         new = NewSaga(
             saga=saga,
             start_token=self._ids.token(),
             owner=owner,
-            input_hash=input_hash(definition.comparable_input(saga.input)),
+            input_hash=sent or input_hash(definition.comparable_input(saga.input)),
             input_hash_recipe=RECIPE,
             participants=tuple(sorted(definition.chosen_participants(saga.input))),
             waits_for=waits_for,

@@ -31,7 +31,13 @@ from amends_coordinator.engine.registry.errors import (
 from amends_coordinator.grpc_api.message_budget import NodeOverloadedError
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.connections import NotDescribedError
-from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError, UnknownSagaError
+from amends_coordinator.ports.engine import (
+    BuilderUnavailableError,
+    SagaBusyError,
+    StoppingError,
+    TooManyWatchersError,
+    UnknownSagaError,
+)
 from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     NodeFencedError,
@@ -229,6 +235,7 @@ TABLE: Mapping[type[Exception], Rule] = {
     ),
     LedgerUnavailableError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_LEDGER_UNAVAILABLE, _retry, _UNAVAILABLE),
     NodeFencedError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_STOPPING, _retry, _STOPPING),
+    BuilderUnavailableError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_BUILDER_UNAVAILABLE, _retry),
     SagaBusyError: Rule(_Code.ABORTED, ErrorReason.ERROR_REASON_SAGA_BUSY, _retry),
     TooManyWatchersError: Rule(
         _Code.RESOURCE_EXHAUSTED, ErrorReason.ERROR_REASON_TOO_MANY_WATCHERS, _too_many_watchers

@@ -45,6 +45,10 @@ class SagaBusyError(Exception):
     """A command kept conflicting with other writes and changed nothing. Retry it."""
 
 
+class BuilderUnavailableError(Exception):
+    """The service that builds a definition's payloads gave no result. Nothing was stored, so retry the request."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Actor:
     """Who issued a command and why. `actor` is authenticated; `claimed_actor` is optional and unverified."""
@@ -70,6 +74,16 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     tracestate: str = ""
     baggage: str = ""
     metadata: Metadata = ()
+
+
+class BuildRequest(Struct, frozen=True, kw_only=True):
+    """A completed input that its definition's service must build or, with a `step`, that step's signal."""
+
+    saga_id: str
+    step: str = ""
+    payload: bytes
+    metadata: Metadata = ()
+    traceparent: str = ""
 
 
 class ClientSagas(Protocol):
@@ -134,6 +148,15 @@ class SagaRunner(Protocol):
         Raises:
             PayloadError: The input would make the saga too large.
             StoppingError: The node is stopping.
+        """
+        ...
+
+    async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes:
+        """Call the builder of a payload once, and return the built payload. Writes nothing, so it is safe to repeat.
+
+        Raises:
+            PayloadError: The payload's class refuses it.
+            BuilderUnavailableError: The service gave no result.
         """
         ...
 

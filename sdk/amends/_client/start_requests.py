@@ -36,6 +36,8 @@ def start_request(
         input=pack(payload, "input"),
         labels=labels,
         metadata=metadata,
+        # An encoded message may come from JSON.
+        input_built=isinstance(saga, Saga) and saga.built_by is not None and isinstance(message, input_class),
     )
 
 

@@ -29,16 +29,17 @@ def add_builder(service: Service, payload_class: type) -> None:
         if step.rpc == rpc and is_builder(step):
             if step.request is payload_class:
                 return
-            raise DefinitionError(
-                f"{service.name} cannot build two classes named {payload_class.__name__}: rename one, or give it to "
-                "another service"
-            )
+            if step.request.__module__ != payload_class.__module__:  # Otherwise a notebook may have run its cell again.
+                raise DefinitionError(
+                    f"{service.name} cannot build two classes named {payload_class.__name__}: rename one, or give it "
+                    "to another service"
+                )
 
     def build(payload: object) -> object:
         return payload
 
     build.__name__, build.__annotations__ = rpc, {"payload": payload_class, "return": payload_class}
-    vars(build)["builds_payload"] = True
+    vars(build)["builds_payload"] = payload_class
     service.step(build)
 
 
@@ -59,8 +60,8 @@ def declare_payload(saga: str, payload_class: type, built_by: Service | None) ->
 def _warn_once(saga: str, payload_class: type) -> None:
     if found := unfollowed_code(payload_class):
         log.warning(
-            "saga %r: amends cannot tell what %s %s, so a %s that is sent as JSON may be refused or keep a wrong value."
-            " Declare Saga(..., built_by=service), and that service runs the class's constructor",
+            "saga %r: amends cannot tell what %s %s, so JSON for %s may be refused or keep a wrong value."
+            " Declare Saga(..., built_by=service) to have that service run the class's constructor",
             saga,
             " and ".join(found),
             "does" if len(found) == 1 else "do",

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
     from google.protobuf.message import Message
 
+    from amends._definition.functions import Service
     from amends._definition.options import Retry
     from amends._definition.steps import Step, StepCall
     from amends._definition.templates import Template
@@ -37,6 +38,7 @@ class SagaSpec(NamedTuple):
     policy: saga_definition_pb2.CompensationFailurePolicy.ValueType | None
     steps: Sequence[Step[Any, Any]]
     steps_once_compensated: Sequence[Step[Any, Any]]
+    built_by: Service | None
 
 
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
@@ -56,6 +58,9 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
         definition.output.CopyFrom(saga.output_template.to_proto())
     payloads = [descriptor_of(each).file for each in (saga.input_type, saga.output_type) if each is not None]
+    if saga.built_by is not None:
+        definition.built_by = saga.built_by.name
+        payloads.append(saga.built_by.descriptor.file)
     definition.descriptors.CopyFrom(descriptor_set([*payloads, *files_of((*saga.steps, *saga.steps_once_compensated))]))
     return definition
 

@@ -458,6 +458,8 @@ def _is_interactive(function: Any) -> bool:
     """Return whether a REPL or a notebook has defined a function, and so may define it again."""
     inner = inspect.unwrap(function)
     has_file = "__file__" in getattr(inner, "__globals__", ("__file__",))
+    if payload_class := getattr(inner, "builds_payload", None):  # A builder is defined again with its class.
+        inner, has_file = payload_class, hasattr(sys.modules.get(payload_class.__module__), "__file__")
     return (hasattr(sys, "ps1") or not has_file) and "<locals>" not in inner.__qualname__
 
 

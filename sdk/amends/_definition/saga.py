@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cas
 
 from google.protobuf.message import Message
 
+from amends._definition.builders import declare_payload
 from amends._definition.conditions import data_source, response_condition
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
 from amends._definition.fan_out import check_fan_out, fan_out_form
+from amends._definition.functions import Service
 from amends._definition.methods import check_call, declarations
 from amends._definition.options import Retry, check_duration, check_identifier, check_type
 from amends._definition.order import NewStep
@@ -84,6 +86,7 @@ class Saga(Generic[In, Out]):
         output: None = None,
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
+        built_by: Service | None = None,
     ) -> None: ...
 
     @overload
@@ -95,6 +98,7 @@ class Saga(Generic[In, Out]):
         output: type[OutMessage],
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
+        built_by: Service | None = None,
     ) -> None: ...
 
     def __init__(
@@ -105,6 +109,7 @@ class Saga(Generic[In, Out]):
         output: type | None = None,
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
+        built_by: Service | None = None,
     ) -> None:
         """Create a saga with no steps.
 
@@ -114,15 +119,20 @@ class Saga(Generic[In, Out]):
             output: The output's class, if any. Bind its fields with `output()`.
             timeout: The saga rolls back if it has not reached its point of no return in this time. Default: 1 h.
             compensation_failure_policy: Default: `CONTINUE`.
+            built_by: The service that runs the constructor of the input's class, and of each signal's class, on a
+                payload that is sent as JSON. Its validators and default factories then run as in plain Python.
         """
         check_identifier("saga", name)
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
         check_duration(f"saga {name!r}: timeout", timeout)
+        check_type(f"saga {name!r}: built_by", built_by, Service)
         # The classes as declared, then the protobuf classes that carry them.
         self.name, self.input_class, self.output_class = name, input, output
         self.input_type = _message_class(f"saga {name!r}: input", input)
         self.output_type = None if output is None else _message_class(f"saga {name!r}: output", output)
         self.timeout, self.compensation_failure_policy = timeout, compensation_failure_policy
+        self.built_by = built_by
+        declare_payload(name, input, built_by)
         self.output_template: Template | None = None
         # Any: each step has its own request and response types.
         self._steps: list[Step[Any, Any]] = []
@@ -609,6 +619,7 @@ class Saga(Generic[In, Out]):
             policy.value if policy else None,
             self.steps,
             self.steps_once_compensated,
+            self.built_by,
         )
 
     def _add(
@@ -629,6 +640,8 @@ class Saga(Generic[In, Out]):
             sides.add_to(step)
         if step.is_sleep or step.continues_on_timeout:
             check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
+        if options.signal_class is not None:
+            declare_payload(self.name, options.signal_class, self.built_by)
         self._steps.append(step)
         self._scope.changes += 1
         return step

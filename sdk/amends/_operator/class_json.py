@@ -7,6 +7,7 @@ become marks, and the others are put into the messages that hold them.
 from __future__ import annotations
 
 import json
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
@@ -41,6 +42,9 @@ _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
     float: ("float", "decimal"),
 }
 """The members of a union that a JSON number may select, best first."""
+
+is_built = ContextVar("amends_is_built", default=False)
+"""Set while a payload is converted that `built_by` will build, so that no guess about its validators applies."""
 
 
 def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
@@ -144,9 +148,10 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
             raise InvalidFieldError(path, str(error)) from error
     if rule.choice_values and value not in list(rule.choices) and (text := json.dumps(value)) in rule.choice_values:
         return rule.choices[list(rule.choice_values).index(text)]
-    # A validator might read a number and a string differently.
-    takes_number = rule.format == PayloadValue.FORMAT_DECIMAL and declared.validator != PayloadField.VALIDATOR_CHANGES
-    if takes_number and value.__class__ in (int, WrittenFloat):
+    if rule.format == PayloadValue.FORMAT_DECIMAL and value.__class__ in (int, WrittenFloat):
+        # A validator might read a number and a string differently.
+        if declared.validator == PayloadField.VALIDATOR_CHANGES and not is_built.get():
+            raise InvalidFieldError(path, "expected a string; to send a number, declare Saga(..., built_by=service)")
         return value.text if isinstance(value, WrittenFloat) else str(value)
     return value if field.message_type is None else proto_json(value, field.message_type, path)
 

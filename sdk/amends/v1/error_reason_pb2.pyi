@@ -128,6 +128,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
     ERROR_REASON_SIGNAL_NOT_EXPECTED: _ErrorReason.ValueType  # 36
     """FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
+    ERROR_REASON_BUILDER_UNAVAILABLE: _ErrorReason.ValueType  # 37
+    """UNAVAILABLE: The service that builds the definition's JSON payloads gave no result, and nothing was stored. Start
+    or repair that service, then send the request again.
+    """
     ERROR_REASON_UNAUTHENTICATED: _ErrorReason.ValueType  # 50
     """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
@@ -248,6 +252,10 @@ ERROR_REASON_SIGNAL_CONFLICT: ErrorReason.ValueType  # 35
 """ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
 ERROR_REASON_SIGNAL_NOT_EXPECTED: ErrorReason.ValueType  # 36
 """FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
+ERROR_REASON_BUILDER_UNAVAILABLE: ErrorReason.ValueType  # 37
+"""UNAVAILABLE: The service that builds the definition's JSON payloads gave no result, and nothing was stored. Start
+or repair that service, then send the request again.
+"""
 ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
 """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 51

@@ -69,6 +69,7 @@ class PayloadMarks(_message.Message):
     VALIDATOR_VERSION_FIELD_NUMBER: _builtins.int
     NON_DEFAULT_FIELD_NUMBER: _builtins.int
     REMOVED_FIELDS_FIELD_NUMBER: _builtins.int
+    SENT_DIGEST_FIELD_NUMBER: _builtins.int
     validated: _builtins.bool
     """Python has run the validators of the sender's class on this value."""
     sets_attributes: _builtins.bool
@@ -81,6 +82,10 @@ class PayloadMarks(_message.Message):
     """The other attributes that they set, as a JSON object. Each value is a pair of a type's name and a text. Optional."""
     validator_version: _builtins.int
     """The `__amends_version__` of the sender's class. 0: it declares none."""
+    sent_digest: _builtins.bytes
+    """Only in an input or signal that `SagaDefinition.built_by` has built: the SHA-256 digest of the payload as it was
+    sent, by which the coordinator recognises a repeat.
+    """
     @_builtins.property
     def null_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The numbers of the fields that are `None`, unless they are set or listed in `empty_fields`."""
@@ -125,10 +130,11 @@ class PayloadMarks(_message.Message):
         validator_version: _builtins.int = ...,
         non_default: Global___FieldNumbers | None = ...,
         removed_fields: _abc.Iterable[_builtins.str] | None = ...,
+        sent_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["non_default", b"non_default"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "non_default", b"non_default", "null_fields", b"null_fields", "removed_fields", b"removed_fields", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "non_default", b"non_default", "null_fields", b"null_fields", "removed_fields", b"removed_fields", "sent_digest", b"sent_digest", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -101,6 +101,12 @@ class _CompensationFailurePolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrap
     """They continue. For example, a failed stock release does not block a refund."""
     COMPENSATION_FAILURE_POLICY_HALT: _CompensationFailurePolicy.ValueType  # 2
     """They wait until an operator settles the parked compensation."""
+    COMPENSATION_FAILURE_POLICY_CONTINUE_BUILT: _CompensationFailurePolicy.ValueType  # 3
+    """`CONTINUE` in a definition with `built_by`. Registration sets this value, so that an older coordinator on the same
+    ledger refuses the definition instead of storing payloads that were not built.
+    """
+    COMPENSATION_FAILURE_POLICY_HALT_BUILT: _CompensationFailurePolicy.ValueType  # 4
+    """`HALT` in a definition with `built_by`. Registration sets this value for the same reason."""
 
 class CompensationFailurePolicy(_CompensationFailurePolicy, metaclass=_CompensationFailurePolicyEnumTypeWrapper):
     """What happens to the compensations of earlier steps when a compensation is parked."""
@@ -111,6 +117,12 @@ COMPENSATION_FAILURE_POLICY_CONTINUE: CompensationFailurePolicy.ValueType  # 1
 """They continue. For example, a failed stock release does not block a refund."""
 COMPENSATION_FAILURE_POLICY_HALT: CompensationFailurePolicy.ValueType  # 2
 """They wait until an operator settles the parked compensation."""
+COMPENSATION_FAILURE_POLICY_CONTINUE_BUILT: CompensationFailurePolicy.ValueType  # 3
+"""`CONTINUE` in a definition with `built_by`. Registration sets this value, so that an older coordinator on the same
+ledger refuses the definition instead of storing payloads that were not built.
+"""
+COMPENSATION_FAILURE_POLICY_HALT_BUILT: CompensationFailurePolicy.ValueType  # 4
+"""`HALT` in a definition with `built_by`. Registration sets this value for the same reason."""
 Global___CompensationFailurePolicy: _TypeAlias = CompensationFailurePolicy  # noqa: Y015
 
 class _SagaField:
@@ -200,6 +212,7 @@ class SagaDefinition(_message.Message):
     DESCRIPTORS_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     ON_COMPENSATED_FIELD_NUMBER: _builtins.int
+    BUILT_BY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_-]{0,63}`, for example "order". Required."""
     version: _builtins.str
@@ -210,6 +223,11 @@ class SagaDefinition(_message.Message):
     """Full name of the message type of the saga's output. Empty: the saga has no output."""
     compensation_failure_policy: Global___CompensationFailurePolicy.ValueType
     """Whether a parked compensation blocks those of earlier steps. Unset: `COMPENSATION_FAILURE_POLICY_CONTINUE`."""
+    built_by: _builtins.str
+    """Full name of a Python service that runs the constructor of the input's class, and of each signal's class, on a
+    payload that was sent as JSON. `StartSaga` and `SignalSaga` call it and store the result. For the message
+    `shop.Order`, it must have the method `BuildPayloadOrder`, which takes and returns that message. Optional.
+    """
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Step]:
         """The steps, 1 to 64. Each must be listed after the steps it depends on (`Step.after`)."""
@@ -254,10 +272,11 @@ class SagaDefinition(_message.Message):
         descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
         on_compensated: _abc.Iterable[Global___Step] | None = ...,
+        built_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "descriptors", b"descriptors", "output", b"output", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "input_type", b"input_type", "name", b"name", "on_compensated", b"on_compensated", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "input_type", b"input_type", "name", b"name", "on_compensated", b"on_compensated", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -240,6 +240,7 @@ class StartSagaRequest(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
+    INPUT_BUILT_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id, `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Empty: a generated UUIDv7, which makes the call unsafe to
     retry.
@@ -248,6 +249,10 @@ class StartSagaRequest(_message.Message):
     """Name of the definition. Required."""
     definition_version: _builtins.str
     """Version of the definition. Empty: the default version."""
+    input_built: _builtins.bool
+    """Set by the Python SDK: the input is an object of the definition's own class, so `SagaDefinition.built_by` is not
+    called. Default: false.
+    """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The input, of the definition's input type; at most 1 MiB. Required."""
@@ -278,10 +283,11 @@ class StartSagaRequest(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         wait_timeout: _duration_pb2.Duration | None = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        input_built: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition_name", b"definition_name", "definition_version", b"definition_version", "input", b"input", "labels", b"labels", "metadata", b"metadata", "saga_id", b"saga_id", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition_name", b"definition_name", "definition_version", b"definition_version", "input", b"input", "input_built", b"input_built", "labels", b"labels", "metadata", b"metadata", "saga_id", b"saga_id", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

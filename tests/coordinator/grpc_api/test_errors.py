@@ -23,7 +23,7 @@ from amends_coordinator.grpc_api.errors import (
     status_of,
 )
 from amends_coordinator.grpc_api.validation import InvalidRequestError
-from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError
+from amends_coordinator.ports.engine import BuilderUnavailableError, SagaBusyError, StoppingError, TooManyWatchersError
 from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     NodeFencedError,
@@ -52,6 +52,7 @@ CASES = [
     (NodeFencedError("fenced secret"), "UNAVAILABLE", "STOPPING", "RetryInfo"),
     (StoppingError("stopping"), "UNAVAILABLE", "STOPPING", "RetryInfo"),
     (UnknownPlanError("row secret"), "DATA_LOSS", "SAGA_UNREADABLE", ""),
+    (BuilderUnavailableError("down"), "UNAVAILABLE", "BUILDER_UNAVAILABLE", "RetryInfo"),
     (SagaBusyError("busy"), "ABORTED", "SAGA_BUSY", "RetryInfo"),
     (DeadLetterNotFoundError("s-1/a/action/1"), "NOT_FOUND", "DEAD_LETTER_NOT_FOUND", "ResourceInfo"),
     *(

@@ -132,3 +132,36 @@ async def test_older_node_neither_starts_nor_runs_a_sleep_or_a_new_wait(old, pos
         for saga in sagas:
             await new.client.handle(saga, saga.name).result(BOUND)
             assert not (await new.client.get(saga.name)).dead_letters
+
+
+@dataclass
+class Capped:
+    amount: int
+
+    def __post_init__(self):
+        self.amount = min(self.amount, 100)
+
+
+async def test_older_node_neither_starts_signals_nor_runs_a_built_saga(later_release, postgres_database, tmp_path):
+    await asyncio.to_thread(upgrade, postgres_database)
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(later_release))
+    saga = Saga("built", input=Capped, built_by=Service("test.Builder"), timeout=timedelta(seconds=2))
+    saga.wait_for("reply", Capped)
+    await old.start()
+    try:
+        async with in_process_coordinator(tmp_path, ledger_url=postgres_database, stop_grace_s=0.1) as new:
+            await new.client.start(saga, Capped(1), saga_id="s")
+            await new.client.start(waiting("control", 4), Payment(), saga_id="control")
+        async with SagaClient(old.address) as client:
+            with pytest.raises(CoordinatorError, match="use a newer coordinator"):
+                await client.start(saga, Capped(1))
+            with pytest.raises(CoordinatorError, match="can't be compiled"):
+                await client.start(saga.name, saga.input_type(amount=5000))
+            with pytest.raises(CoordinatorError):
+                await client.signal("s", "reply", saga.input_type(amount=5000))
+        await sweep(old)
+    finally:
+        await old.kill()
+    async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
+        assert isinstance(await new.client.handle(saga, "s").wait(BOUND), Compensated)
+        assert not (await new.client.get("s")).dead_letters

@@ -66,6 +66,7 @@ class Program:
     renamed: dict[str, str]
     input: str
     output: str = ""
+    is_built: bool = False
     steps: list[Step] = field(default_factory=list)
     cases: list[Case] = field(default_factory=list)
     functions: list[str] = field(default_factory=list)
@@ -94,6 +95,7 @@ def draw_program(dice):
         writer.define("output(s)", writer.construct(program.output, "bind"))
     for index in range(1 + dice.choice([0, 7, 9, 11, 11, 11])):
         writer.add_case(index)
+    program.is_built = dice.chance(35)
     return program
 
 

@@ -76,13 +76,13 @@ class Participant(grpc.aio.ServerInterceptor):
         calls = [each for each in program.steps if each.form != "signal"]
         self.steps = {each.name: self._declare(self.services[0], module, each) for each in calls}
         if not (calls and any(each.edited_participant for each in program.cases)):
-            del self.services[bool(calls) :]
+            del self.services[bool(calls or program.is_built) :]
         for each in calls if self.services[1:] else ():
             self._declare(self.services[1], edited, each)
 
     async def intercept_service(self, continuation, handler_call_details):
         details = handler_call_details
-        if self.is_edited:
+        if self.is_edited and "/BuildPayload" not in details.method:
             details = _Details(details.method.replace(".Steps/", ".Edited/"), details.invocation_metadata)
         return await continuation(details)
 
@@ -126,7 +126,7 @@ def check_program(program, folder):
     ):
         try:
             participant = Participant(program, module, edited)
-            saga = _define(program, module, participant.steps)
+            saga = _define(program, module, participant)
         except (amends.AmendsError, ValueError) as error:  # A constructor in a definition may raise ValueError.
             return [_refusal(str(error), needless=True)]
         return run(_Run(program, (module, edited), participant, saga).all_cases)
@@ -144,9 +144,10 @@ def _imported(path, source):
         del sys.modules[path.stem]
 
 
-def _define(program, module, steps):
-    output = getattr(module, program.output, None)
-    saga = amends.Saga("generated", input=getattr(module, program.input), output=output)
+def _define(program, module, participant):
+    steps, output = participant.steps, getattr(module, program.output, None)
+    built_by = participant.services[0] if program.is_built else None
+    saga = amends.Saga("generated", input=getattr(module, program.input), output=output, built_by=built_by)
     roots = {"input": saga.input}
 
     def call(name, item=None):
@@ -192,6 +193,8 @@ class _Run:
                 world.expired, participant.calls, participant.is_edited = False, [], case.edited_participant
                 expected = self._oracle.run(case)
                 verdict = _compare(expected, *await self._play(case), participant.calls, self._program)
+                if self._program.is_built and "built_by" in verdict.refusal:
+                    verdict = Verdict(mismatch=f"the saga has built_by, but was refused: {verdict.refusal}")
                 if verdict.mismatch:
                     return [*verdicts, Verdict(mismatch=f"{verdict.mismatch}\n{case}\nplain Python {expected.ending}")]
                 verdicts.append(verdict)

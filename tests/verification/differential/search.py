@@ -75,7 +75,8 @@ def _check(program, rolls, tally):
         token = base64.b32encode(zlib.compress(",".join(map(str, rolls)).encode())).decode()
         source, edited = (program.source(edited=each).removeprefix(IMPORTS).strip() for each in (False, True))
         raise MismatchError(
-            f"{source}\n\n# After the edit:\n{edited}\n\n{program.steps}\nmismatch: {mismatch}\n"
+            f"{source}\n\n# After the edit:\n{edited}\n\n{program.steps}\nbuilt_by: {program.is_built}\n"
+            f"mismatch: {mismatch}\n"
             f'replay: make differential ARGS="--replay {token}"'
         )
 

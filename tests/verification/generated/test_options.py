@@ -68,6 +68,7 @@ EXEMPT = {
         *(f"OpenSaga.{each}(undo{option})" for each in ("call", "effect") for option in ("", "_timeout", "_retry")),
         *(f"SagaClient.{each}(timeout)" for each in ("run", "open", "attach")),
     ),
+    "they concern JSON payloads, which the differential test draws": ("Saga.__init__(built_by)", "Service.builds"),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
 }

@@ -357,6 +357,8 @@ class Plan:
     timeout_us: int
     failure_policy: FailurePolicy = FailurePolicy.CONTINUE
     on_compensated: tuple[StepPlan, ...] = ()
+    built_by: str = ""
+    """The service that builds JSON payloads before they are stored, or ""."""
     source: StoredDefinition | None = field(default=None, compare=False, repr=False)
     """Set on a step template, so that it can be compiled again without a ledger read."""
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 FIRST_ATTEMPTS_KEPT = 5
 LAST_ATTEMPTS_KEPT = 20
 
-FORMAT = 3
+FORMAT = 4
 """The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
 
 A saga has format 1 until it needs a rule that older nodes lack.
@@ -44,6 +44,9 @@ RECOVERY_FORMAT = 2
 
 WAIT_FORMAT = 3
 """Adds sleeps, waits for the first of several answers, and waits that continue on their timeout."""
+
+BUILD_FORMAT = 4
+"""Adds definitions with `built_by`, which older nodes cannot compile."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})

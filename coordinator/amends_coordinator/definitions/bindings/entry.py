@@ -47,6 +47,8 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.payloads.completion import Gap
     from amends_coordinator.definitions.protobuf.schema import Schema
 
+DECLARE = "declare Saga(..., built_by=service)"
+
 
 @dataclass(frozen=True, slots=True)
 class _Read:
@@ -108,16 +110,16 @@ class EntryChecks:
         field, reads_field = gap.path[-1], read.path[: len(gap.path)] == gap.path
         reads_whole = gap.path[: len(read.path)] == read.path and not read.is_test
         if gap.need is Need.TELL_ABSENCE and (reads_field or reads_whole):
-            advice = "send a value, or use the SDK or the amends command"
-            return f"{field_name(field)} is unset, and protobuf cannot {gap.need.value}; {advice}"
+            return _ambiguity(gap)
         if gap.need is not Need.RUN_VALIDATOR:
             is_used = reads_field or (reads_whole and gap.need is Need.COMPUTE_DEFAULT)
-            return f"{field_name(field)} is missing, and only Python can {gap.need.value}; send it" if is_used else ""
+            problem = f"{field_name(field)} is missing, and only Python can {gap.need.value}; send it, or {DECLARE}"
+            return problem if is_used else ""
         if not reads_field or self._is_validated_elsewhere(gap, read):
             return ""
         return (
             f"{_reader(read)} reads {field_name(field)}, but only Python can {gap.need.value}. Send the payload from "
-            "Python, or pass it whole to a step that returns it, and read that step's response"
+            f"Python, or {DECLARE}"
         )
 
     def _is_validated_elsewhere(self, gap: Gap, read: _Read) -> bool:
@@ -185,6 +187,18 @@ def entry_checks(definition: pb.SagaDefinition, schema: Schema) -> dict[str, Ent
     types = {each.name: each.signal.message_type for each in definition.steps if form_of(each) is Form.SIGNAL}
     types[""] = definition.input_type
     return {step: EntryChecks(definition, schema, schema.message(name), step) for step, name in types.items()}
+
+
+def check_absences(gaps: Sequence[Gap]) -> None:
+    """Raise `PayloadError` for the only gap that a builder cannot close. Its validators may read any field."""
+    for gap in gaps:
+        if gap.need is Need.TELL_ABSENCE:
+            raise PayloadError(_ambiguity(gap), path=gap.place)
+
+
+def _ambiguity(gap: Gap) -> str:
+    advice = "send a value, or use the SDK or the amends command"
+    return f"{field_name(gap.path[-1])} is unset, and protobuf cannot {gap.need.value}; {advice}"
 
 
 def _reader(read: _Read) -> str:

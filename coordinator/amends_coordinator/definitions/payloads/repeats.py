@@ -2,10 +2,13 @@
 
 An added field makes no difference while it has its default, because that is what the stored payload gives its readers.
 Neither does a field that the sender's class names in `__amends_removed__`.
+
+A payload that a service has built differs from what was sent, so it carries a digest of that.
 """
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -72,11 +75,36 @@ def with_removed_fields(kind: Descriptor, stored: bytes, sent: bytes) -> bytes:
     return second.SerializePartialToString(deterministic=True)
 
 
+def with_sent_digest(kind: Descriptor, built: bytes, sent: bytes) -> bytes:
+    """Return a built payload whose marks identify the completed payload that it was built from."""
+    message = message_class(kind).FromString(built)
+    add_marks(message, PayloadMarks(sent_digest=_digest(kind, sent)))
+    return message.SerializePartialToString(deterministic=True)
+
+
+def sent_digest(kind: Descriptor, value: bytes) -> bytes:
+    """Return the digest that `with_sent_digest` has added, or b"". It equals the sent payload's `input_hash`."""
+    return _sent_digest(_parse_marked(kind, value))
+
+
+def _sent_digest(message: Message | None) -> bytes:
+    return b"" if message is None else (marks_of(message) or PayloadMarks()).sent_digest
+
+
+def _digest(kind: Descriptor, value: bytes) -> bytes:
+    return sha256(comparable(kind, value)).digest()
+
+
 def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
     """Return whether two payloads are equal, apart from removed fields and defaults that one of them lacks."""
     if stored == sent:
         return True
     first, second = _parse_marked(kind, stored), _parse_marked(kind, with_removed_fields(kind, stored, sent))
+    if (digest := _sent_digest(first)) and digest in (
+        _digest(kind, sent),
+        _digest(kind, without_added_defaults(kind, sent)),
+    ):
+        return True
     if first is not None and second is not None:
         for (_, one), (_, other) in zip(python_messages(first), python_messages(second), strict=False):
             if not (_drop_defaults(one, other) and _drop_defaults(other, one)):

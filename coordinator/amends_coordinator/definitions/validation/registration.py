@@ -22,6 +22,7 @@ from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
 from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
+from amends_coordinator.definitions.builders import builder_methods, check_builders
 from amends_coordinator.definitions.errors import (
     DescriptorError,
     InvalidDefinitionError,
@@ -170,7 +171,7 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
     steps = (*definition.steps, *definition.on_compensated)
     methods = [call.method for step in steps for call in (step.action, step.compensation, step.lookup)]
     annotated = [method for step in steps for method in types.annotated_methods(step.action.method)]
-    for method in dict.fromkeys((*methods, *annotated)):
+    for method in dict.fromkeys((*methods, *annotated, *builder_methods(definition).values())):
         types.add_method(method)
     for name in (definition.input_type, definition.output_type, *(step.signal.message_type for step in steps)):
         types.add_type(name)
@@ -227,6 +228,7 @@ class _Resolution:
                 scope = self._scope(frozenset(), own=step.name, knows_failure=True)
                 self._check(step.compensation, scope, f"steps[{index}].compensation.request")
         self._check_output()
+        check_builders(definition, self._schema, self._violations)
         if not self._violations:
             check_branches(definition, self._schema, self._types, self._violations)
         for step in filter(is_wait_kind, definition.steps):

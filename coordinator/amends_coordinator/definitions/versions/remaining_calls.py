@@ -11,7 +11,7 @@ from amends_coordinator.core.model.states import Direction, IntentState, SagaSta
 from amends_coordinator.definitions.compiled import calls_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from amends_coordinator.core.model.progress import SagaProgress
 
@@ -31,8 +31,13 @@ class RemainingCall(NamedTuple):
     unanswered: frozenset[str]
 
 
-def remaining_calls(sagas: SagaProgress, definition: pb.SagaDefinition, template: str) -> Iterator[RemainingCall]:
-    """Yield the calls of the sagas' definition, or of one `template` of client-driven sagas."""
+def remaining_calls(
+    sagas: SagaProgress, definition: pb.SagaDefinition, template: str, builders: Mapping[str, str]
+) -> Iterator[RemainingCall]:
+    """Yield the calls of the sagas' definition, or of one `template` of client-driven sagas.
+
+    `builders` has the method that builds each step's signal, if any.
+    """
     steps = {step.name: step for step in (*definition.steps, *definition.on_compensated)}
     begun = sorted(each for each in sagas.steps if each.template == template and each.step.rstrip(".") in steps)
     later = () if template else sorted(steps.keys() - {each.step for each in begun})
@@ -57,3 +62,5 @@ def remaining_calls(sagas: SagaProgress, definition: pb.SagaDefinition, template
             Direction.COMPENSATION: has_effect and each.compensation in _OPEN and not commits,
         }
         yield from (RemainingCall(step, way, call, unanswered) for way, call in calls_of(step) if is_needed[way])
+        if will_run and step.name in builders:  # Like a lookup, it supplies the step's response.
+            yield RemainingCall(step, Direction.LOOKUP, pb.Call(method=builders[step.name]), unanswered)

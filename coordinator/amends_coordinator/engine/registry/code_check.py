@@ -102,7 +102,7 @@ class CodeCheck:
 
     def _problems_of(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
         (definition, compiled), template = self._definitions[key], key[1] if key[0] == TEMPLATE_NAME else ""
-        for each in remaining_calls(sagas, definition, template):
+        for each in remaining_calls(sagas, definition, template, compiled.payload_builders):
             if not self._answers_for(each.call.method, each.step.participant):
                 continue
             place = key, each.step.name, each.direction, sagas.period

@@ -115,6 +115,8 @@ class EmbeddedRegistry(Registry):
         """Refuse a step that nothing serves: unlike a remote participant, the application cannot add it later."""
         known = {(each.participant.name, name) for each in self.participants() for name in each.participant.services}
         faults: dict[str, None] = {}
+        if plan.built_by and all(name != plan.built_by for _, name in known):
+            faults[f"this application does not serve {plan.built_by}: add it to services= of amends.embedded"] = None
         for step in (*plan.steps, *plan.on_compensated):
             for _, call in step.calls():
                 if call.method == EFFECT_METHOD:

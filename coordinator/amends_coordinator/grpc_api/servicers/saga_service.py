@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING
 
 from amends._shared.headers import MAX_RESPONSE_BYTES
@@ -12,8 +13,9 @@ from amends_coordinator.auth.audit import audit_entry
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.policy import has_calls, may_replace_default, require_participants, require_plan
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.payloads.completion import Sender
@@ -34,6 +36,7 @@ from amends_coordinator.grpc_api.validation import (
     Checks,
     type_name,
 )
+from amends_coordinator.ports.engine import BuildRequest
 from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 
 if TYPE_CHECKING:
@@ -58,6 +61,7 @@ class SagaService:
         client_driven: ClientDrivenService,
     ) -> None:
         self._commands = dependencies.commands
+        self._runner = dependencies.runner
         self._ledger = dependencies.ledger
         self._registry = dependencies.registry
         self._definitions = dependencies.definitions
@@ -141,25 +145,47 @@ class SagaService:
         actor = command_actor(checks, request, context, reason_required=False)
         checks.size("payload", len(request.payload.value), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
+        signal = partial(self._commands.signal, saga_id, actor, step=StepName(request.step), arrival_time=arrival_time)
+        definition, payload = await self._signal_to_store(saga_id, request, _sender(context))
+        try:
+            stored = await signal(payload=payload)
+        except CommandRefusedError as error:
+            if error.refusal is not Refusal.SIGNAL_CONFLICT or not definition.plan.built_by:
+                raise
+            # An equal signal may have been built at the same time, with another generated id.
+            _, payload = await self._signal_to_store(saga_id, request, _sender(context))
+            stored = await signal(payload=payload)
+        if stored is None:
+            raise SagaNotFoundError(saga_id)
+        return pb.SignalSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
+
+    async def _signal_to_store(
+        self, saga_id: SagaId, request: pb.SignalSagaRequest, sender: Sender
+    ) -> tuple[CompiledDefinition, bytes]:
+        """Return the saga's definition and the checked signal, which is the stored one if the request repeats it."""
         stored = await self._ledger.load_steps(saga_id, [StepName(request.step)])
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)
-        earlier = stored.saga.intent(StepName(request.step), ACTION)
+        action = stored.saga.intent(StepName(request.step), ACTION)
+        earlier = None if action is None else action.response
+        is_own_class = definition.name in request.declaring_definitions  # the sender's constructor has run
+        unbuilt = request.step in definition.payload_builders and not is_own_class
         payload = definition.canonical_signal(
             request.step,
             type_name(request.payload),
             request.payload.value,
-            stored=None if earlier is None else earlier.response,
-            sender=_sender(context),
+            stored=earlier,
+            sender=sender,
             is_declared=await self._is_declared(request, definition),
+            unbuilt=unbuilt,
         )
-        stored = await self._commands.signal(
-            saga_id, actor, step=StepName(request.step), payload=payload, arrival_time=arrival_time
-        )
-        if stored is None:
-            raise SagaNotFoundError(saga_id)
-        return pb.SignalSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
+        if unbuilt and payload != earlier:
+            sent = BuildRequest(saga_id=saga_id, step=request.step, payload=payload, metadata=stored.saga.metadata)
+            built = await self._runner.build(await self._definitions.get(definition.name, definition.version), sent)
+            wanted = definition.response_type(StepName(request.step), ACTION)
+            payload = definition.canonical_signal(request.step, wanted, built, stored=earlier)
+        return definition, payload
 
     async def _is_declared(self, request: pb.SignalSagaRequest, definition: CompiledDefinition) -> bool:
         """Whether the saga's, the sender's or the default version of a definition gives a step the signal's type."""

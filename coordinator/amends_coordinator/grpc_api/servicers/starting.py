@@ -22,7 +22,7 @@ from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES, release_request
 from amends_coordinator.grpc_api.validation import NAME, Checks, type_name
-from amends_coordinator.ports.engine import StartRequest
+from amends_coordinator.ports.engine import BuildRequest, StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Started
 
 if TYPE_CHECKING:
@@ -80,8 +80,18 @@ class StartHandler:
         payload = request.input
         definition = await self._definitions.get(request.definition_name, request.definition_version)
         compiled = self._definitions.compiled(definition)
+        unbuilt = "" in compiled.payload_builders and not request.input_built
+        metadata = tuple(sorted(request.metadata.items())) if request.metadata else ()
+        # A repeat must succeed even if the builder is down, or its validators would now refuse the input.
+        if unbuilt and request.saga_id and (existing := await self._ledger.load_outline(SagaId(request.saga_id))):
+            return await self._existing(request, existing, compiled)
         try:
-            canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender)
+            canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender, unbuilt=unbuilt)
+            if unbuilt:
+                sent = BuildRequest(
+                    saga_id=request.saga_id, payload=canonical, metadata=metadata, traceparent=trace.traceparent
+                )
+                canonical = compiled.canonical_input(compiled.input_type, await self._runner.build(definition, sent))
             if chosen := compiled.chosen_participants(canonical):
                 require_participants(
                     current_caller.get().principal, compiled.plan, chosen, self._registry.possible_services
@@ -95,7 +105,7 @@ class StartHandler:
                     traceparent=trace.traceparent,
                     tracestate=trace.tracestate,
                     baggage=trace.baggage,
-                    metadata=tuple(sorted(request.metadata.items())) if request.metadata else (),
+                    metadata=metadata,
                 )
             )
         except PayloadError:

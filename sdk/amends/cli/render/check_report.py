@@ -108,6 +108,8 @@ def _lines(checked: Checked) -> Iterator[Text]:
 def _steps(explanation: Explanation) -> Iterator[Text]:
     takes = f"takes a {explanation.input_type}; rolls back by itself if its point of no return isn't passed in"
     yield Text(f"  {takes} {explanation.timeout}", QUIET)
+    if explanation.built_by:
+        yield Text(f"  {explanation.built_by} builds an input or signal that is sent as JSON", QUIET)
     for step in explanation.steps:
         yield from _step(step, step.kind.lower().replace("_", "-"))
     for step in explanation.on_compensated:

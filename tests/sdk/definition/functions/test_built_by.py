@@ -1,0 +1,524 @@
+"""With `built_by`, a JSON input or signal gets the values that its class's constructor gives it in plain Python."""
+
+import asyncio
+import json
+import logging
+import sys
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import dataclass, field, make_dataclass
+from datetime import timedelta
+from decimal import Decimal
+from functools import partial, wraps
+from itertools import count
+from types import ModuleType, SimpleNamespace
+from typing import Annotated
+from uuid import UUID, uuid4
+
+import grpc
+import pytest
+from google.protobuf.any_pb2 import Any
+from google.protobuf.json_format import ParseDict
+from pydantic import AfterValidator, BaseModel, Field, field_validator
+from sqlalchemy.orm import sessionmaker
+
+from amends import (
+    Compensated,
+    CompensationFailurePolicy,
+    DefinitionError,
+    Rejected,
+    Saga,
+    Service,
+    TryLater,
+    is_one_of,
+    is_set,
+    not_,
+    not_none,
+)
+from amends._definition.payloads import message_class
+from amends._operator.errors import CommandError
+from amends._operator.json_input import load_json
+from amends._operator.payloads import pack_payload
+from amends.testing import FaultMatrix, Rehearsal, run
+from amends.v1 import saga_definition_pb2
+from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest, SignalSagaRequest, StartSagaRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from amends_coordinator.definitions.errors import InvalidDefinitionError
+from amends_coordinator.definitions.validation.registration import resolve
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+_numbers = count()
+
+
+class Books:
+    day = 1
+    checks = 0
+    is_closed = False
+
+
+books = Books()
+
+
+@pytest.fixture(autouse=True)
+def _new_books():
+    vars(books).clear()
+
+
+def cap(limit, value):
+    return min(limit, value)
+
+
+def capping(function):
+    @wraps(function)
+    def capped(self):
+        self.amount = cap(100, self.amount)
+        function(self)
+
+    return capped
+
+
+def positive(value):
+    if value <= 0:
+        raise ValueError("the amount must be positive")
+    return value
+
+
+@dataclass
+class Decorated:
+    amount: int
+    day: int = field(default_factory=lambda: books.day)
+    id: UUID = field(default_factory=uuid4)
+
+    @capping
+    def __post_init__(self):
+        books.checks += 1
+        if books.is_closed:
+            raise ValueError("the books are closed")
+        positive(self.amount)
+
+
+class Partial(BaseModel):
+    amount: Annotated[int, AfterValidator(partial(cap, 100)), Field(le=100)]
+    day: int = Field(default_factory=lambda: books.day)
+    id: UUID = Field(default_factory=uuid4)
+
+    @field_validator("amount")
+    @classmethod
+    def check(cls, value):
+        books.checks += 1
+        if books.is_closed:
+            raise ValueError("the books are closed")
+        return positive(value)
+
+
+@dataclass
+class Payment:
+    amount: int
+    day: int
+    id: UUID
+
+
+@dataclass
+class Note:
+    text: str
+
+
+class Shop:
+    """A service of its own name that records its requests, and a coordinator that takes JSON."""
+
+    def __init__(self):
+        self.service, self.seen = Service(f"built.Shop{next(_numbers)}"), []
+
+    def step(self, name, request, effect=lambda: None):
+        async def action(given):
+            self.seen.append(given)
+            effect()
+
+        async def undo(given, _):
+            self.seen.append(("undo", given))
+
+        action.__name__, action.__annotations__ = name, {"given": request, "return": None}
+        step = self.service.step(action)
+        step.compensate(undo)
+        return step
+
+    def paying(self, order, **options):
+        pay = self.step("pay", Payment)
+        saga = Saga("pay", input=order, built_by=self.service, **options)
+        saga.step("pay", pay(Payment(saga.input.amount, saga.input.day, saga.input.id)))
+        return saga
+
+    @asynccontextmanager
+    async def running(self, saga, *others):
+        async with Rehearsal({"shop": [self.service, *others]}) as self.rehearsal:
+            self.api, self.saga = SagaServiceStub(self.rehearsal.channel), saga
+            await self.api.RegisterSagaDefinition(RegisterSagaDefinitionRequest(definition=saga.definition()))
+            yield self.rehearsal
+
+    def packed(self, value, signal="", *, grpcurl=False):
+        if not grpcurl:
+            return pack_payload(self.saga.definition(), load_json(json.dumps(value), "--input"), signal=signal)
+        payload = Any()
+        payload.Pack(ParseDict(value, message_class(self.saga.input_class)()))
+        return payload
+
+    async def start(self, saga_id, value, **options):
+        request = StartSagaRequest(saga_id=saga_id, definition_name=self.saga.name, input=self.packed(value, **options))
+        return await self.api.StartSaga(request)
+
+    async def play(self, saga_id, value, **options):
+        await self.start(saga_id, value, **options)
+        return await self.rehearsal.settled(saga_id)
+
+    async def signal(self, saga_id, step, value):
+        await self.api.SignalSaga(SignalSagaRequest(saga_id=saga_id, step=step, payload=self.packed(value, step)))
+
+
+def rehearsed(test):
+    """Run an async test on virtual time."""
+
+    @wraps(test)
+    def sync(**arguments):
+        run(partial(test, **arguments))
+
+    return sync
+
+
+@asynccontextmanager
+async def refused(code, text):
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        yield
+    assert raised.value.code() is code, raised.value.details()
+    assert text in raised.value.details()
+
+
+INVALID, EXISTS = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.ALREADY_EXISTS
+orders = pytest.mark.parametrize("order", [Decorated, Partial])
+
+
+@pytest.fixture
+def shop():
+    return Shop()
+
+
+@orders
+@pytest.mark.parametrize("grpcurl", [False, True])
+@rehearsed
+async def test_validators_and_factories_run_once_for_each_saga(shop, order, grpcurl):
+    async with shop.running(shop.paying(order)):
+        books.checks, books.day = 0, 2
+        await shop.play("a", {"amount": 5000}, grpcurl=grpcurl)
+        books.day = 3
+        await shop.play("b", {"amount": 7}, grpcurl=grpcurl)
+        await shop.play("c", {"amount": 7, "day": 1}, grpcurl=grpcurl)
+    assert [(each.amount, each.day) for each in shop.seen] == [(100, 2), (7, 3), (7, 1)]
+    assert len({each.id for each in shop.seen}) == books.checks == 3
+
+
+@orders
+@rehearsed
+async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, order):
+    """S2."""
+
+    def next_day():
+        books.day += 1
+        if books.day < 3:
+            raise TryLater("tomorrow")
+
+    def decline():
+        raise Rejected("declined")
+
+    keep, fail = shop.step("keep", order, next_day), shop.step("fail", Note, decline)
+    saga = Saga("whole", input=order, built_by=shop.service)
+    saga.step("keep", keep(saga.input))
+    saga.step("fail", fail(Note("")))
+    async with shop.running(saga):
+        books.checks = 0
+        await shop.play("s", {"amount": 5000})
+    first, second, _, (_, undone) = shop.seen
+    assert first == second == undone
+    assert (first.amount, first.day, books.checks) == (100, 1, 1)
+
+
+@orders
+@pytest.mark.parametrize("by_name", [False, True])
+@rehearsed
+async def test_python_start_is_not_validated_again(shop, order, by_name):
+    async with shop.running(saga := shop.paying(order)) as rehearsal:
+        given = order(amount=5000)
+        books.is_closed, books.day = True, 2
+        await rehearsal.client.start(saga.name if by_name else saga, given, saga_id="s")
+        await rehearsal.settled("s")
+    assert shop.seen == [Payment(100, 1, given.id)]
+
+
+@orders
+@rehearsed
+async def test_invalid_input_starts_nothing_and_its_id_stays_free(shop, order):
+    async with shop.running(shop.paying(order)):
+        async with refused(INVALID, "the amount must be positive"):
+            await shop.start("s", {"amount": -1})
+        await shop.play("s", {"amount": 1})
+    assert [each.amount for each in shop.seen] == [1]
+
+
+@orders
+@rehearsed
+async def test_repeated_start_is_recognised_by_what_was_sent(shop, order):
+    """S9."""
+    async with shop.running(shop.paying(order)) as rehearsal:
+        both = await asyncio.gather(*(shop.start("s", {"amount": 5000}) for _ in range(2)))
+        assert sorted(each.started for each in both) == [False, True]
+        await rehearsal.settled("s")
+        books.is_closed, books.day = True, 2
+        assert not (await shop.start("s", {"amount": 5000}, grpcurl=True)).started
+        async with refused(EXISTS, "different input"):
+            await shop.start("s", {"amount": 6000})
+    assert len(shop.seen) == 1
+
+
+@dataclass
+class Line:
+    sku: str
+    token: str = field(default="", repr=False)
+
+    def __post_init__(self):
+        self.sku += "!"
+        if self.token == "hunter2":
+            raise ValueError(f"bad token {self.token}")
+
+
+class Basket(BaseModel):
+    lines: Annotated[list[Line], AfterValidator(partial(sorted, key=lambda line: line.sku))]
+    speed: Annotated[str, AfterValidator(str.lower)]
+    price: Annotated[Decimal, AfterValidator(partial(cap, Decimal(100)))] = Decimal(0)
+    desk: Annotated[str, AfterValidator(str.lower)] = "shop"
+
+
+@rehearsed
+async def test_every_reader_gets_the_built_input(shop):
+    def decline():
+        if len(shop.seen) > 3:
+            raise Rejected("declined")
+
+    note, last = shop.step("note", Note), shop.step("last", Note, decline)
+    saga = Saga("readers", input=Basket, output=Note, built_by=shop.service)
+    saga.undo_only("before", note(Note(saga.input.speed)))
+    saga.for_each("line", saga.input.lines, lambda line: note(Note(line.sku)), concurrency=1)
+    saga.pivot(
+        "fast", last(Note(saga.input.desk)), when=is_one_of(saga.input.speed, "fast"), participant=saga.input.desk
+    )
+    saga.on_compensated("sorry", note(Note(saga.input.speed)))
+    saga.output(Note)(text=saga.input.speed)
+    basket = {"lines": [{"sku": "b"}, {"sku": "a"}], "speed": "FAST", "desk": "SHOP", "price": 5000}
+    async with shop.running(saga) as rehearsal:
+        await shop.play("commits", basket)
+        assert await rehearsal.client.handle(saga, "commits").result() == Note("fast")
+        await shop.play("fails", basket | {"lines": []})
+    assert [each.text for each in shop.seen] == ["a!", "b!", "shop", "shop", "fast", "fast"]
+
+
+@rehearsed
+async def test_error_does_not_quote_a_redacted_field(shop):
+    note = shop.step("note", Note)
+    saga = Saga("secret", input=Basket, built_by=shop.service)
+    saga.step("note", note(Note(saga.input.speed)))
+    async with shop.running(saga):
+        with pytest.raises(grpc.aio.AioRpcError, match="invalid") as raised:
+            await shop.start("s", {"lines": [{"sku": "a", "token": "hunter2"}], "speed": ""})
+    assert "hunter2" not in raised.value.details()
+
+
+@dataclass
+class Reply:
+    accepted: Decorated | None = None
+    declined: str | None = None
+    approved: bool = True
+
+    def __post_init__(self):
+        self.approved = self.approved and self.declined is None
+
+
+def offer(shop):
+    keep = shop.step("keep", Decorated)
+    saga = Saga("offer", input=Note, built_by=shop.service)
+    reply = saga.wait_for_first("reply", Reply, rejected_if=lambda reply: not_(reply.approved))
+    saga.step("keep", keep(not_none(reply.response.accepted)), when=is_set(reply.response.accepted))
+    return saga
+
+
+@rehearsed
+async def test_invalid_signal_is_refused_and_the_step_keeps_waiting(shop):
+    async with shop.running(offer(shop)) as rehearsal:
+        await shop.start("s", {"text": ""})
+        async with refused(INVALID, "the amount must be positive"):
+            await shop.signal("s", "reply", {"accepted": {"amount": 0}})
+        books.day = 2
+        await asyncio.gather(*(shop.signal("s", "reply", {"accepted": {"amount": 5000}}) for _ in range(2)))
+        await rehearsal.settled("s")
+        async with refused(EXISTS, "different signal"):
+            await shop.signal("s", "reply", {"accepted": {"amount": 6000}})
+        books.is_closed = True
+        await shop.signal("s", "reply", {"accepted": {"amount": 5000}})
+    assert [(each.amount, each.day) for each in shop.seen] == [(100, 2)]
+
+
+@rehearsed
+async def test_rejected_if_tests_the_built_signal(shop):
+    async with shop.running(saga := offer(shop)) as rehearsal:
+        await shop.start("s", {"text": ""})
+        await shop.signal("s", "reply", {"declined": "too late"})
+        end = await rehearsal.client.handle(saga, "s").wait()
+    assert isinstance(end, Compensated)
+    assert end.reason == "SIGNAL_REJECTED"
+
+
+@rehearsed
+async def test_python_payloads_do_not_need_the_builder(shop):
+    other = Service(f"{shop.service.name}Builder")
+    note = shop.step("note", Note)
+    saga = Saga("elsewhere", input=Note, built_by=other)
+    reply = saga.wait_for("reply", Note)
+    saga.step("note", note(reply.response))
+    async with shop.running(saga) as rehearsal:
+        async with refused(grpc.StatusCode.UNAVAILABLE, f"{other.name} did not build the Note"):
+            await shop.start("s", {"text": ""})
+        await rehearsal.client.start(saga, Note(""), saga_id="s")
+        await rehearsal.client.signal("s", reply, Note("hello"))
+        await rehearsal.settled("s")
+    assert shop.seen == [Note("hello")]
+
+
+@dataclass
+class Tagged:
+    tags: list[str] = field(default_factory=lambda: ["new"])
+
+
+@rehearsed
+async def test_grpcurl_cannot_omit_a_field_whose_default_is_not_empty(shop):
+    keep = shop.step("keep", Tagged)
+    saga = Saga("tagged", input=Tagged, built_by=shop.service)
+    saga.step("keep", keep(saga.input))
+    async with shop.running(saga):
+        async with refused(INVALID, "Tagged.tags is unset"):
+            await shop.start("a", {"tags": []}, grpcurl=True)
+        await shop.play("a", {"tags": []})
+        await shop.play("b", {})
+    assert shop.seen == [Tagged([]), Tagged(["new"])]
+
+
+CELL = """
+from dataclasses import dataclass
+
+@dataclass
+class Typed:
+    text: str
+
+    def __post_init__(self):
+        self.text = self.text.{}()
+"""
+
+
+@rehearsed
+async def test_notebook_may_define_the_class_and_its_saga_again(shop, monkeypatch):
+    monkeypatch.setitem(sys.modules, "built_notebook", notebook := ModuleType("built_notebook"))
+    note = shop.step("note", Note)
+    for change in ("lower", "lower", "upper"):
+        exec(CELL.format(change), vars(notebook))  # noqa: S102 - as a notebook runs a cell
+        saga = Saga("typed", input=notebook.Typed, built_by=shop.service)
+        saga.step("note", note(Note(saga.input.text)))
+        async with shop.running(saga):
+            await shop.play("s", {"text": "Ann"})
+    assert shop.seen == [Note("ann"), Note("ann"), Note("ANN")]
+
+
+@rehearsed
+async def test_service_with_methods_and_a_barrier_builds_without_its_database(shop):
+    service = Service(f"{shop.service.name}Desk", barrier=sessionmaker())  # A session without an engine fails.
+
+    class Desk:
+        @service.step
+        def look(self, request: Note) -> None:
+            raise AssertionError(request)
+
+    pay = shop.step("pay", Payment)
+    saga = Saga("desk", input=Partial, built_by=service)
+    saga.step("pay", pay(Payment(saga.input.amount, saga.input.day, saga.input.id)))
+    async with shop.running(saga, Desk()):
+        await shop.play("s", {"amount": 5000})
+    assert [each.amount for each in shop.seen] == [100]
+
+
+@pytest.mark.slow
+def test_fault_matrix_passes(shop):
+    saga = shop.paying(Partial, timeout=timedelta(minutes=1))
+    saga.wait_for("reply", Note)
+    world = SimpleNamespace(participants=lambda: {"shop": [shop.service]}, check=lambda _: None)
+    matrix = FaultMatrix(
+        saga, input=Partial(amount=5000), signals={"reply": Note("")}, world=lambda: nullcontext(world)
+    )
+    for case in matrix.cases():
+        result = matrix.run(case)
+        assert result.consistent, result.report()
+    assert {each.amount for each in shop.seen if isinstance(each, Payment)} == {100}
+
+
+def test_undeclared_saga_warns_once_and_a_declared_one_never(shop, caplog):
+    with caplog.at_level(logging.WARNING, "amends"):
+        Saga("declared", input=Decorated, built_by=shop.service).wait_for("reply", Partial)
+        Saga("plain", input=Note)
+        assert not caplog.messages
+        for _ in range(2):
+            Saga("undeclared", input=Decorated).wait_for("reply", Partial)
+    of_input, of_signal = caplog.messages
+    assert "the default factory of Decorated.day" in of_input
+    assert "the default factory of Partial.day" in of_signal
+    assert "built_by=" in of_input
+
+
+class Priced(BaseModel):
+    price: Annotated[Decimal, AfterValidator(lambda value: positive(value))]  # noqa: PLW0108 - as users write it
+
+
+@rehearsed
+async def test_refusals_of_an_undeclared_saga_name_the_declaration(shop):
+    note = shop.step("note", Note)
+    saga = Saga("guessed", input=Basket)
+    saga.step("note", note(Note(saga.input.speed)))
+    async with shop.running(saga), refused(INVALID, "built_by=service"):
+        await shop.start("s", {"lines": [], "speed": "FAST"})
+    saga = Saga("priced", input=Priced)
+    saga.step("note", note(Note("")))
+    with pytest.raises(CommandError, match="built_by=service"):
+        pack_payload(saga.definition(), {"price": 5})
+
+
+def test_registration_is_idempotent_and_marks_the_definition_for_older_nodes(shop):
+    saga = shop.paying(Partial, compensation_failure_policy=CompensationFailurePolicy.HALT)
+    resolved = resolve(saga.definition())
+    assert resolved.compensation_failure_policy == saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT_BUILT
+    assert resolve(resolved) == resolved
+    resolved.ClearField("built_by")
+    assert resolve(resolved).compensation_failure_policy == saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT
+
+
+def test_json_definition_needs_the_builder_of_each_class(shop):
+    note = shop.step("note", Note)
+    saga = Saga("unserved", input=Note)
+    saga.step("note", note(saga.input))
+    definition = saga.definition()
+    definition.built_by = shop.service.name
+    with pytest.raises(InvalidDefinitionError, match=r"built_by: the service must declare builds\(Note\)"):
+        resolve(definition)
+
+
+def test_mistakes_are_refused_on_their_line(shop):
+    with pytest.raises(DefinitionError, match="built_by"):
+        Saga("wrong", input=Note, built_by="shop.Payments")
+    with pytest.raises(DefinitionError, match="a dataclass or a Pydantic model, not <class 'int'>"):
+        shop.service.builds(int)
+    other = make_dataclass("Line", [("count", int)])
+    other.__module__ = "elsewhere"
+    shop.service.builds(other, other)
+    with pytest.raises(DefinitionError, match="two classes named Line"):
+        shop.service.builds(Line)
