@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from amends._definition.functions import FunctionStep, MethodStep, Service
     from amends._definition.methods import Call, Method, method
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
+    from amends._definition.payloads.value_types import OffsetDatetime
     from amends._definition.saga import CompensationFailurePolicy, Saga
     from amends._definition.steps import ForEach, Step
     from amends._definition.templates import nested
@@ -132,6 +133,7 @@ __all__ = [
     "NotInStep",
     "NotStartedError",
     "NotYetError",
+    "OffsetDatetime",
     "OnUnknown",
     "OpenDeadLetter",
     "OpenSaga",
@@ -200,6 +202,7 @@ HOMES = (
     "keys",
     "results",
     "_connection.credentials",
+    "_definition.payloads.value_types",
     "_definition.conditions",
     "_definition.templates",
     "_definition.methods",

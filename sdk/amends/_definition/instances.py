@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from amends._definition.payloads import codec_of
+from amends._definition.payloads.codec import COLLECTIONS, TEXTS
 from amends._definition.references import source_of
 from amends._shared.payloads.rules import MODEL
 from amends.errors import DefinitionError
@@ -157,7 +158,7 @@ def _is_repeatable(codec: Codec, values: dict[str, Any]) -> bool:
 
 def _parts(value: Any) -> list[Any]:
     kind = value.__class__
-    if issubclass(kind, (Mapping, list, tuple, set, frozenset)):
+    if issubclass(kind, COLLECTIONS) and not issubclass(kind, TEXTS):
         return list(value.values() if issubclass(kind, Mapping) else value)
     codec = _codec(value)
     return [] if codec is None else [getattr(value, name, None) for name in codec.fields]

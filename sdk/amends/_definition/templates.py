@@ -20,6 +20,7 @@ from amends._definition.instances import (
     holds_references,
 )
 from amends._definition.payloads import codec_of, mark_removed, message_class, to_message
+from amends._definition.payloads.classes import NO_KEY
 from amends._definition.payloads.codec import VALUE_ERRORS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON
 from amends._definition.references import Scope, Shape, Source, find_field, shape_of_field, shape_of_message, source_of
@@ -29,6 +30,7 @@ from amends._shared.payloads.rules import (
     UNION,
     empty_scalar,
     field_rule,
+    format_of,
     holds_marked,
     is_repeated,
     is_timestamp_default,
@@ -270,7 +272,8 @@ def _use_default(codec: Codec, field: FieldCodec, found: _References, marks: Pay
     is_timestamp = declared.name in codec.timestamps
     if field.is_computed and not is_timestamp and (field.default_class is None or declared.varies):
         found.computed.append(ComputedDefault(codec, declared.name))
-    if kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or declared.default is None):
+    has_no_value = declared.default is None or declared.default is NO_KEY
+    if kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or has_no_value):
         return False
     if codec.kind.config is not None or is_timestamp:
         marks.default_fields.append(field.number)
@@ -329,7 +332,7 @@ class _References:
         if source is not None and item is not None and item.tag == JSON.tag:
             self.add(target, source, source.shape if _is_json_scalar(source) else shape)
             return JSON.encode(None)
-        if source is not None and (source.shape.fits(shape) or not isinstance(item, Codec) or item.is_class):
+        if source is not None and (source.shape.fits(shape) or not isinstance(item, Codec) or item.is_named):
             self.add(target, source, shape)  # The placeholder keeps the positions of later list elements.
             return empty_scalar(field) if shape.message is None else GetMessageClass(shape.message)()
         if not holds_references(value):
@@ -337,7 +340,7 @@ class _References:
             return item.checked(value) if item else value
         if shape.message is not None and item is None and issubclass(value.__class__, Mapping):
             value = make_template(GetMessageClass(shape.message), where, (), value)
-        elif isinstance(item, Codec) and not item.is_class:
+        elif isinstance(item, Codec) and not item.is_named:
             value = _class_template(item, where, _wrapped(item, value, where))
         elif isinstance(item, Codec) and item.kind.accepts(value):
             value = _instance_template(item, where, value)
@@ -376,7 +379,7 @@ def _check_enums(source: Source, target: FieldCodec | None, where: str) -> None:
 
 def _is_json_scalar(source: Source) -> bool:
     rule = field_rule(source.fields[-1]) if source.fields else None
-    return source.shape.text in _JSON_SCALARS and not (rule and rule.value.format)
+    return source.shape.text in _JSON_SCALARS and not (rule and format_of(rule.value))
 
 
 def _wrapped(wrapper: Codec, value: object, where: str) -> dict[str, object]:
@@ -384,11 +387,11 @@ def _wrapped(wrapper: Codec, value: object, where: str) -> dict[str, object]:
     source = source_of(value)
     if wrapper.kind.form == UNION and (source is not None or isinstance(value, Template)):
         shape = source.shape if source else shape_of_message(descriptor_of(cast("Template", value).message_type))
-        rule = field_rule(source.fields[-1]) if source and source.fields else None
+        rule = (field_rule(source.fields[-1]) if source and source.fields else None) or PayloadField()
         for name, member in wrapper.fields.items():
             described = descriptor_of(wrapper.message).fields_by_name[name]
             inner = described.message_type.fields[0] if described.message_type and _is_box(member) else described
-            if shape.fits(shape_of_field(inner)) and (rule.value.format if rule else 0) == member.rule.value.format:
+            if shape.fits(shape_of_field(inner)) and format_of(rule.value) == format_of(member.rule.value):
                 return {name: value}
         raise DefinitionError(f"{where} takes {' or '.join(wrapper.fields)}, not {shape.text}")
     if source is not None and wrapper.kind.form != BOX:

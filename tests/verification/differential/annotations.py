@@ -19,6 +19,7 @@ import pydantic
 from google.protobuf.type_pb2 import EnumValue
 from pydantic import AwareDatetime, Field, HttpUrl, JsonValue, SecretBytes, SecretStr
 
+from amends import OffsetDatetime
 from tests.verification.differential.vocabulary import (
     Access, Code, Mode, Options, Point, Rank, Size, UserId, World, world
 )
@@ -105,6 +106,8 @@ SCALARS = {
         scalar("SecretStr", *_parsed("SecretStr", "hunter2", ""), first_format=False),
         scalar("SecretBytes", ('SecretBytes(b"a")', "YQ=="), first_format=False),
         scalar("AwareDatetime", *_TIMES, key="datetime", first_format=False),
+        scalar("OffsetDatetime", *_TIMES, first_format=False),
+        scalar("Options", {"x": 1}, {"x": 0, "note": ""}, first_format=False),
         scalar("HttpUrl", *_parsed("HttpUrl", "http://localhost/a", "http://localhost"), first_format=False),
         scalar("EnumValue", ('EnumValue(name="a")', {"name": "a"}), ("EnumValue()", {})),
     )
@@ -118,8 +121,6 @@ UNSUPPORTED = [
     scalar("object", 1),
     scalar("Access", ("Access.READ | Access.WRITE", 3)),
     scalar("Point", ("Point(1)", [1])),
-    scalar("Options", {"x": 1}),
-    scalar("Sequence[int]", [1], ("(1,)", [1])),
     scalar("deque[int]", ("deque([1])", [1])),
     scalar('Literal[1, "a"]', 1, "a"),
     scalar("dict[float, int]", ("{1.5: 1}", {"1.5": 1})),
@@ -145,10 +146,10 @@ CONSTRAINED = [
 
 
 def compound(form, *parts, spelling=0):
-    """Combine annotations. Odd spellings use the older or abstract names."""
-    plain, other = {
+    """Combine annotations. Later spellings use the older or abstract names."""
+    spellings = {
         "optional": ("{} | None", "Optional[{}]"),
-        "list": ("list[{}]", "typing.List[{}]"),
+        "list": ("list[{}]", "typing.List[{}]", "Sequence[{}]"),
         "tuple": ("tuple[{}, ...]",) * 2,
         "set": ("set[{}]",) * 2,
         "frozenset": ("frozenset[{}]",) * 2,
@@ -156,9 +157,8 @@ def compound(form, *parts, spelling=0):
         "fixed": ("tuple[{}, {}]",) * 2,
         "union": ("{} | {}", "typing.Union[{}, {}]"),
     }[form]
-    text = (other if spelling or (form == "optional" and parts[0].text == "UserId") else plain).format(
-        *(each.text for each in parts)
-    )
+    is_new_type = form == "optional" and parts[0].text in ("UserId", "OffsetDatetime")
+    text = spellings[min(spelling or is_new_type, len(spellings) - 1)].format(*(each.text for each in parts))
     is_flat = all(each.first_format and each.form in ("scalar", "class") for each in parts)
     has_old_key = form != "dict" or parts[0].key in ("str", "int", "Size")
     first_format = is_flat and has_old_key and form in ("optional", "list", "tuple", "dict")
@@ -184,4 +184,4 @@ def draw_hint(dice, classes, depth=0):
     if form == "optional" and inner.form in ("optional", "json"):
         return inner
     first = [dice.choice(KEYS)] if form == "dict" else [draw_hint(dice, classes, 2)] if form == "fixed" else []
-    return compound(form, *first, inner, spelling=dice.chance(20))
+    return compound(form, *first, inner, spelling=dice.choice([0] * 8 + [1, 2]))

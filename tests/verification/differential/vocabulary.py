@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from enum import Enum, Flag, IntEnum, StrEnum
-from typing import NamedTuple, NewType
+from typing import NamedTuple, NewType, NotRequired
 
 from typing_extensions import TypedDict
 
@@ -20,6 +20,7 @@ class Point(NamedTuple):
 
 class Options(TypedDict):
     x: int
+    note: NotRequired[str]
 
 
 @dataclass

@@ -6,10 +6,11 @@ import dataclasses
 import inspect
 import logging
 import sys
+from collections.abc import Mapping, Sequence
 from dataclasses import MISSING
 from functools import cache, cached_property
 from types import FunctionType, MemberDescriptorType, NoneType, UnionType
-from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, NotRequired, Required, Union, get_args, get_origin, get_type_hints
 
 from amends._definition.payloads.distributions import is_own_class
 from amends._definition.payloads.value_types import is_instance
@@ -20,10 +21,12 @@ from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField, PayloadForm
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection
 
 CHECKS, CHANGES = PayloadField.VALIDATOR_CHECKS, PayloadField.VALIDATOR_CHANGES
 Values = dict[str, Any]
+NO_KEY = object()
+"""The default of a `TypedDict`'s key that is not required."""
 
 log = logging.getLogger("amends.definition")
 
@@ -103,7 +106,8 @@ class PayloadClass:
         return {each.name: getattr(instance, each.name) for each in self.fields}
 
     def _check_class(self, instance: object) -> None:
-        kind, name = type(instance), self.cls.__name__
+        kind: type = type(instance)
+        name = self.cls.__name__
         if kind is self.cls:
             return
         if not self.accepts(instance):
@@ -202,10 +206,38 @@ class Dataclass(PayloadClass):
     def restore(self, values: Values, given: Collection[str]) -> object:
         if not self.has_hooks and self.config is None:
             return self.validate(values)
-        instance = object.__new__(self.cls)
+        instance = new_instance(self.cls)
         for name, value in values.items():
             object.__setattr__(instance, name, value)
         return instance
+
+
+class KeyedDict(PayloadClass):
+    """A `TypedDict`. It is stored like a dataclass, and a key that is absent stays absent."""
+
+    form = DATACLASS
+
+    def __init__(self, cls: Any) -> None:
+        qualified = type_hints(cls, include_extras=True)
+        super().__init__(cls, [Declared(name=name, hint=hint) for name, hint in type_hints(cls).items()])
+        for each in self.fields:
+            if not _is_required(qualified[each.name], by_default=each.name in cls.__required_keys__):
+                each.default = NO_KEY
+
+    def accepts(self, value: object) -> bool:
+        return isinstance(value, Mapping)
+
+    def values(self, instance: Any) -> Values:
+        if not self.accepts(instance):
+            raise TypeError(f"expected a dict with the keys of {self.cls.__name__}, got {type(instance).__name__}")
+        if instance.keys() - {each.name for each in self.fields}:
+            raise ValueError(f"the dict has a key that {self.cls.__name__} does not declare, so it would be lost")
+        for name in (each.name for each in self.fields if not (each.has_default or each.name in instance)):
+            raise ValueError(f"the dict lacks the key {name!r}")
+        return dict(instance)
+
+    def validate(self, values: Values) -> object:
+        return self.arguments(values)
 
 
 class Box(PayloadClass):
@@ -262,10 +294,10 @@ class Choice(PayloadClass):
         return next(iter(values.values()))
 
 
-def type_hints(owner: Any) -> dict[str, Any]:
+def type_hints(owner: Any, *, include_extras: bool = False) -> dict[str, Any]:
     """Resolve the annotations of a class or function."""
     try:
-        return get_type_hints(owner)
+        return get_type_hints(owner, include_extras=include_extras)
     except (NameError, TypeError, AttributeError) as error:
         raise DefinitionError(
             f"cannot resolve the annotations of {owner.__qualname__}: {error}. Define or import each type at module "
@@ -285,6 +317,32 @@ def declared_name(cls: type) -> str:
     if name != "" and not (isinstance(name, str) and name.isidentifier()):
         raise DefinitionError(f'{cls.__name__}.__amends_name__ must be a class name such as "Card", got {name!r}')
     return str(name)
+
+
+def new_instance(cls: Any) -> Any:
+    """Return an object without running its constructor. SQLAlchemy must add its state to one of a mapped class."""
+    if (mapper := getattr(cls, "__mapper__", None)) is None:
+        return object.__new__(cls)
+    mapper.registry.configure(cascade=True)
+    return mapper.class_manager.new_instance()
+
+
+def is_typed_dict(hint: object) -> bool:
+    """Unlike `typing.is_typeddict`, this also knows the `TypedDict` of typing_extensions, which Pydantic asks for."""
+    return isinstance(hint, type) and hasattr(hint, "__required_keys__")
+
+
+def _is_required(hint: Any, *, by_default: bool) -> bool:
+    """`__required_keys__` misses the qualifiers in an annotation that is a string."""
+    origin: Any = get_origin(hint)
+    if origin is Annotated or is_read_only(origin):
+        return _is_required(get_args(hint)[0], by_default=by_default)
+    return origin is Required or (by_default and origin is not NotRequired)
+
+
+def is_read_only(origin: object) -> bool:
+    """Match the `ReadOnly` qualifier, which only typing_extensions has before Python 3.13."""
+    return repr(origin) in ("typing.ReadOnly", "typing_extensions.ReadOnly")
 
 
 def _field_names(cls: Any) -> set[str]:
@@ -341,7 +399,10 @@ def mutable_classes(hint: Any) -> list[type]:
     """Return the classes in an annotation whose objects can change in place."""
     kind: Any = get_origin(hint) or hint
     is_mutable = (
-        kind in (list, dict, set, Any) or hasattr(kind, "__dataclass_fields__") or hasattr(kind, "__pydantic_fields__")
+        kind in (list, dict, set, Sequence, Any)
+        or hasattr(kind, "__dataclass_fields__")
+        or hasattr(kind, "__pydantic_fields__")
+        or is_typed_dict(kind)
     )
     inner: list[Any] = [each for each in get_args(hint) if isinstance(each, type) or get_origin(each)]
     own: list[Any] = [kind] if is_mutable else []

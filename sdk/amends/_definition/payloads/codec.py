@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import KeysView, Mapping, Sequence, ValuesView
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -15,7 +17,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.payloads.classes import CHANGES, CHECKS, Declared, PayloadClass, Values
+from amends._definition.payloads.classes import CHANGES, CHECKS, Declared, KeyedDict, PayloadClass, Values
 from amends._definition.payloads.distributions import installed_with, is_own_class, package_of
 from amends._definition.payloads.value_types import attributes_in, attributes_text
 from amends._inference.code_analysis import digest_of
@@ -35,13 +37,16 @@ from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection
 
     from amends._definition.payloads.value_types import ValueType
 
 VALUE_ERRORS = (TypeError, ValueError, ArithmeticError, DecodeError)
 _VALIDATOR_ERRORS = (TypeError, ValueError, ArithmeticError, AssertionError, LookupError, AttributeError)
 SETS = (set, frozenset)
+COLLECTIONS = (Mapping, Sequence, AbstractSet, ValuesView)
+TEXTS = (str, bytes, bytearray, memoryview)
+"""Sequences that are single values."""
 
 _in_sensitive_field = ContextVar("amends_in_sensitive_field", default=False)
 """Set while a sensitive field is converted. Every field of a class inside it is then sensitive too."""
@@ -140,12 +145,15 @@ class FieldCodec:
             return None
         if self.container is None:
             return self._convert(self.item.checked, value)
-        accepted: tuple[type, ...] = (dict,) if self.key else SETS if self.container in SETS else (list, tuple)
-        if not issubclass(value.__class__, accepted):
+        accepted: tuple[type, ...] = (Mapping,) if self.key else (Sequence, ValuesView, KeysView)
+        accepted += (AbstractSet,) if self.container in SETS else ()
+        if not issubclass(value.__class__, accepted) or issubclass(value.__class__, TEXTS):
             raise TypeError(f"expected {self.container.__name__}, got {type(value).__name__}")
         if self.key:
             return {self.key.checked(key): self._convert(self.item.checked, item) for key, item in value.items()}
         items = [self._convert(self.item.checked, item) for item in value]
+        if self.container in SETS and len(set(value)) < len(items):
+            raise ValueError("a set would drop the repeated items")
         return sorted(items, key=_sort_key) if self.container in SETS else items
 
     def decode(self, stored: Any, reading: Reading, holder: Holder) -> object:
@@ -173,6 +181,8 @@ class Codec:
 
     Attributes:
         message: The derived class. `derive` sets it once the fields are known.
+        is_named: The message stands for a user's class, and does not only hold a union, a tuple or a collection.
+        is_class: That class has instances of its own, which a `TypedDict` does not.
     """
 
     proto_type = FieldDescriptorProto.TYPE_MESSAGE
@@ -182,8 +192,10 @@ class Codec:
     removed_fields: tuple[str, ...] = ()
 
     def __init__(self, kind: PayloadClass, fields: Mapping[str, FieldCodec], tag: str) -> None:
-        self.kind, self.fields, self.tag, self.accepted = kind, fields, tag, (kind.cls,)
-        self.is_class = kind.form in (DATACLASS, MODEL)
+        self.kind, self.fields, self.tag = kind, fields, tag
+        self.is_named = kind.form in (DATACLASS, MODEL)
+        self.is_class = self.is_named and not isinstance(kind, KeyedDict)
+        self.accepted: tuple[type, ...] = (dict if isinstance(kind, KeyedDict) else kind.cls,)
         self.needs_marks = kind.form != DATACLASS or any(each.rule.needs_marks for each in fields.values())
         self._numbers = {name: each.number for name, each in fields.items()}
         self.changed_fields = [name for name, each in fields.items() if each.declared.validator == CHANGES]
@@ -568,7 +580,7 @@ class Codec:
                 )
 
     def _prefix(self, name: str) -> str:
-        return f"{self.kind.cls.__name__}.{name}: " if self.is_class else ""
+        return f"{self.kind.cls.__name__}.{name}: " if self.is_named else ""
 
 
 def _sort_key(value: Any) -> Any:

@@ -21,9 +21,21 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
 from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.payloads.classes import CHANGES, CHECKS, Box, Choice, Dataclass, FixedTuple, declared_name
+from amends._definition.payloads.classes import (
+    CHANGES,
+    CHECKS,
+    NO_KEY,
+    Box,
+    Choice,
+    Dataclass,
+    FixedTuple,
+    KeyedDict,
+    declared_name,
+    is_read_only,
+    is_typed_dict,
+)
 from amends._definition.payloads.codec import SETS, Codec, FieldCodec
-from amends._definition.payloads.value_types import JSON, SUPPORTED, ValueType, value_type
+from amends._definition.payloads.value_types import JSON, SUPPORTED, OffsetDatetime, ValueType, value_type
 from amends._definition.proto_files import camel_case, new_file, register
 from amends._inference.code_analysis import is_constant, reads_configuration
 from amends._shared.payloads.marks import add_marks, marks_of, python_messages
@@ -46,7 +58,9 @@ _CONTAINERS: Mapping[object, type] = {
     **{each: each for each in (list, tuple, set, frozenset, dict)},
     collections.abc.Mapping: dict,
     collections.abc.MutableMapping: dict,
+    collections.abc.Sequence: list,
     collections.abc.MutableSequence: list,
+    collections.abc.MutableSet: set,
     collections.abc.Set: set,
 }
 
@@ -55,7 +69,7 @@ _removals: dict[type[Message], PayloadMarks] = {}
 
 
 def codec_of(cls: object, parents: tuple[type, ...] = ()) -> Codec | None:
-    """Return the codec of a dataclass or a Pydantic model, or None for anything else."""
+    """Return the codec of a dataclass, a Pydantic model or a `TypedDict`, or None for anything else."""
     if not isinstance(cls, type) or not _has_fields(kind := cast("type[object]", cls)):
         return None
     if kind in parents:
@@ -69,7 +83,7 @@ def known_codecs() -> list[Codec]:
 
 
 def _has_fields(cls: object) -> bool:
-    return dataclasses.is_dataclass(cls) or hasattr(cls, "__pydantic_fields__")
+    return dataclasses.is_dataclass(cls) or hasattr(cls, "__pydantic_fields__") or is_typed_dict(cls)
 
 
 def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
@@ -79,7 +93,7 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
 
         kind = describe_class(cls)
     else:
-        kind = Dataclass(cls)
+        kind = KeyedDict(cls) if is_typed_dict(cls) else Dataclass(cls)
     declared = sorted(kind.fields, key=lambda each: each.name)
     for name in (each.name for each in declared if hasattr(Message, each.name)):
         raise DefinitionError(f"{cls.__name__}.{name} has the name of a protobuf message's own attribute: rename it")
@@ -168,11 +182,11 @@ class _Resolver:
         """Return a type without its aliases and `None`, with its metadata and whether it allows None."""
         metadata: tuple[object, ...] = ()
         nullable = False
-        while not _is_pydantic_type(hint):
+        while not (_is_pydantic_type(hint) or hint is OffsetDatetime):
             origin, arguments = get_origin(hint), get_args(hint)
             if origin is Annotated:
                 hint, metadata = arguments[0], (*arguments[1:], *metadata)
-            elif origin is Final:
+            elif origin is Final or is_read_only(origin):
                 hint = arguments[0]
             elif origin in (Union, UnionType) and NoneType in arguments:
                 hint, nullable = Union[tuple(each for each in arguments if each is not NoneType)], True  # noqa: UP007 - built at run time
@@ -210,7 +224,7 @@ class _Resolver:
 
         if isinstance(found, Codec):
             self._declared.add_validator(CHECKS if constraints else PayloadField.VALIDATOR_UNSPECIFIED)
-            if found.is_class and found.kind.config is None and constrains_dataclass(found.kind.cls, self._config):
+            if found.is_named and found.kind.config is None and constrains_dataclass(found.kind.cls, self._config):
                 self._declared.add_validator(CHANGES)
                 self._declared.takes_dicts = True
             return found
@@ -314,7 +328,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
         rule.default_kind = PayloadField.DEFAULT_COMPUTED
         return
     rule.default_kind = PayloadField.DEFAULT_PRIVATE
-    if declared.factory_reads_fields:
+    if declared.factory_reads_fields or declared.default is NO_KEY:
         return
     try:
         default = declared.default_value({})

@@ -25,6 +25,7 @@ from amends._definition.payloads.classes import (
     PayloadClass,
     Values,
     mutable_classes,
+    new_instance,
 )
 from amends._definition.payloads.value_types import BUILTIN, JSON, ValueType
 from amends._inference.code_analysis import only_checks, varies
@@ -164,6 +165,8 @@ class Model(_Pydantic):
         for name in getattr(instance, "model_extra", None) or ():
             raise ValueError(f"{name!r} is not a declared field, so it would be lost")
         for each in self.fields:
+            if each.name not in vars(instance) and hasattr(self.cls, "__mapper__"):
+                _load_column(instance, each.name)
             if each.name not in vars(instance):
                 raise ValueError(f"{each.name} has no value")
         return {each.name: vars(instance)[each.name] for each in self.fields}
@@ -173,9 +176,13 @@ class Model(_Pydantic):
 
     def restore(self, values: Values, given: Collection[str]) -> object:
         """Restore the object as pickle does. `model_construct` would run `model_post_init`."""
-        instance: Any = object.__new__(self.cls)
+        instance = new_instance(self.cls)
         extra: Values | None = {} if (self.config or {}).get("extra") == "allow" else None
-        state = {"__dict__": values, "__pydantic_fields_set__": set(given), "__pydantic_private__": None}
+        state: Values = {
+            "__dict__": vars(instance) | values,
+            "__pydantic_fields_set__": set(given),
+            "__pydantic_private__": None,
+        }
         instance.__setstate__({**state, "__pydantic_extra__": extra})
         return instance
 
@@ -290,6 +297,15 @@ def _fields(cls: type, fields: Mapping[str, FieldInfo], config: Mapping[str, Any
             aliases=aliases,
             validates_default=bool(config.get("validate_default") or info.validate_default),
         )
+
+
+def _load_column(row: object, name: str) -> None:
+    """A commit expires the attributes of a SQLModel row, and reading one loads them again."""
+    try:
+        getattr(row, name)
+    except Exception as error:
+        advice = "refresh the row before its session closes, or set expire_on_commit=False"
+        raise ValueError(f"{name} has expired ({type(error).__name__}): {advice}") from error
 
 
 def _takes_argument(factory: Any) -> bool:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import partial
+from numbers import Integral, Real
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Literal, NewType, get_args, get_origin
 from uuid import UUID
 
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
@@ -19,11 +21,16 @@ from google.protobuf.struct_pb2 import Value
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends._shared.payloads.json import read_json, write_json
-from amends._shared.payloads.rules import parsed
+from amends._shared.payloads.rules import OFFSET_DATETIME, parsed
 from amends.v1.annotations_pb2 import PayloadValue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+
+    OffsetDatetime = datetime
+    """Annotates a `datetime` that keeps its UTC offset. A plain `datetime` arrives in UTC, maybe on another date."""
+else:
+    OffsetDatetime = NewType("OffsetDatetime", datetime)
 
 _LONE_SURROGATE = "the text has a lone surrogate, which UTF-8 cannot hold"
 
@@ -56,15 +63,35 @@ class ValueType:
         """Encode a value, or raise `TypeError` or `ValueError`."""
         is_accepted = isinstance(value, self.accepted) or is_instance(value, self.accepted[0])
         # A datetime is a date, but storing it as one would drop its time.
-        if not is_accepted or (self.tag == "date" and isinstance(value, datetime)):
+        if is_accepted and not (self.tag == "date" and isinstance(value, datetime)):
+            return self.encode(value)
+        if (converted := _without_loss(value, self.accepted[0])) is None:
             raise TypeError(f"expected {self.accepted[0].__name__}, got {type(value).__name__}")
-        return self.encode(value)
+        return self.encode(converted)
 
 
 def is_instance(value: object, cls: type) -> bool:
     """Like `isinstance`, but a class that was defined again, as by a notebook's cell, counts as the same class."""
     name = cls.__module__, cls.__qualname__
     return isinstance(value, cls) or any((base.__module__, base.__qualname__) == name for base in type(value).__mro__)
+
+
+def _without_loss(value: object, kind: Any) -> object:
+    """Convert a number to another kind of number, or a stored form to its value. Return None if it would change."""
+    with suppress(ValueError, ArithmeticError):
+        if isinstance(value, bool):
+            return None
+        if kind in (int, float, Decimal) and isinstance(value, Real | Decimal):
+            # A float stands for the digits that it prints, so 0.1 is Decimal("0.1").
+            number = Decimal(int(value) if isinstance(value, Integral) else str(value))
+            converted = kind(number)
+            return converted if Decimal(str(converted)) == number else None
+        if kind in (Decimal, UUID, date) and isinstance(value, str):
+            read = getattr(kind, "fromisoformat", kind)(value)
+            return read if str(read) == value else None
+        if issubclass(kind, Enum) and type(value) in (str, int):
+            return kind(value)
+    return bytes(value) if kind is bytes and type(value) is memoryview else None
 
 
 def _text(value: str) -> str:
@@ -93,6 +120,12 @@ def _timestamp(value: datetime) -> Timestamp:
     message = Timestamp()
     message.FromDatetime(value.astimezone(UTC))
     return message
+
+
+def _offset_text(value: datetime) -> str:
+    if value.utcoffset() is None:
+        raise ValueError("the datetime has no time zone")
+    return value.isoformat()
 
 
 def _duration(value: timedelta) -> Duration:
@@ -161,6 +194,16 @@ JSON = ValueType(
     PayloadValue(format=PayloadValue.FORMAT_JSON),
     needs_marks=True,
 )
+_OFFSET_RULE = PayloadValue(constraints=OFFSET_DATETIME)
+_WITH_OFFSET = ValueType(
+    "offset datetime",
+    (datetime,),
+    Field.TYPE_STRING,
+    _offset_text,
+    lambda text: datetime.fromisoformat(parsed(text, _OFFSET_RULE)),
+    rule=_OFFSET_RULE,
+    needs_marks=True,
+)
 
 ATTRIBUTES_LIMIT_BYTES = 512
 _ATTRIBUTE_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
@@ -171,8 +214,8 @@ _ATTRIBUTE_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
 }
 
 SUPPORTED = (
-    f"{', '.join(each.__name__ for each in BUILTIN)}, Any for JSON, an Enum, a Literal, a dataclass, a Pydantic model "
-    "or a protobuf message, either alone or in a union, list, tuple, set or dict"
+    f"{', '.join(each.__name__ for each in BUILTIN)}, Any for JSON, an Enum, a Literal, a dataclass, a TypedDict, "
+    "a Pydantic model or a protobuf message, either alone or in a union, list, tuple, set or dict"
 )
 
 
@@ -183,6 +226,8 @@ def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
     """
     if get_origin(hint) is Literal:
         return _literal(get_args(hint), enum_values=enum_values)
+    if hint is OffsetDatetime:
+        return _WITH_OFFSET
     if not isinstance(hint, type):
         return None
     if hint in BUILTIN:

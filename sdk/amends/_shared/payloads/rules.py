@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import date, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
@@ -34,11 +34,26 @@ BOX_KEY = "$value"
 TRANSFORMS = ("strip_whitespace", "to_lower", "to_upper")
 """The constraints that change a string."""
 
+OFFSET_DATETIME = '{"metadata": {"format": "date-time"}}'
+"""The constraints of a string that holds a datetime with its offset.
+
+A new `PayloadValue.Format` would change the descriptors of every definition, which include that enum's file.
+"""
+_FORMAT_OFFSET_DATETIME = -1
+
+
+def _offset_datetime(text: str) -> str:
+    if (value := datetime.fromisoformat(text)).utcoffset() is None:
+        raise ValueError("the datetime has no offset")
+    return value.isoformat()
+
+
 FORMATS: Mapping[int, tuple[Callable[[str], Any], str]] = {
     PayloadValue.FORMAT_DECIMAL: (Decimal, 'a decimal number such as "12.50"'),
     PayloadValue.FORMAT_UUID: (UUID, "a UUID"),
     PayloadValue.FORMAT_DATE: (date.fromisoformat, 'a date such as "2026-03-04"'),
     PayloadValue.FORMAT_TIME: (time.fromisoformat, 'a time such as "10:30:00"'),
+    _FORMAT_OFFSET_DATETIME: (_offset_datetime, 'a time with its offset, such as "2027-03-01T20:00:00-08:00"'),
 }
 """The parser of each string format, and its description. `str` of a parsed value is its stored form."""
 
@@ -143,6 +158,11 @@ def is_ambiguous(field: FieldDescriptor, rule: PayloadField) -> bool:
     return bool(rule.default_kind) and rule.default_kind != same.get(plain_absence(field, rule), rule.default_kind)
 
 
+def format_of(rule: PayloadValue) -> int:
+    """Return a value's format, which is 0 if its protobuf type says it all."""
+    return _FORMAT_OFFSET_DATETIME if rule.constraints == OFFSET_DATETIME else rule.format
+
+
 def may_generate_id(field: FieldDescriptor) -> bool:
     """Return whether a field's default may be a new id, which must not differ between the attempts of a call."""
     rule = field_rule(field) or PayloadField()
@@ -160,16 +180,17 @@ def is_timestamp_default(field: FieldDescriptor) -> bool:
         return False
     if field.message_type is not None:
         return field.message_type.full_name == "google.protobuf.Timestamp"
-    return field.type == field.TYPE_DOUBLE or rule.value.format in (PayloadValue.FORMAT_DATE, PayloadValue.FORMAT_TIME)
+    times = (PayloadValue.FORMAT_DATE, PayloadValue.FORMAT_TIME, _FORMAT_OFFSET_DATETIME)
+    return field.type == field.TYPE_DOUBLE or format_of(rule.value) in times
 
 
 def parsed(value: object, rule: PayloadValue) -> Any:
     """Convert a stored scalar by its format, or raise a `ValueError` that does not quote it."""
     if rule.choices and str(value) not in rule.choices:
         raise ValueError(f"expected one of {', '.join(rule.choices)}")
-    if rule.format not in FORMATS:
+    if (form := format_of(rule)) not in FORMATS:
         return value
-    parse, expected = FORMATS[rule.format]
+    parse, expected = FORMATS[form]
     try:
         return parse(str(value))
     except (ValueError, ArithmeticError):
@@ -205,7 +226,7 @@ def pointless_test(
     name, rule = field_name(path[-1]), rules[-1].value
     accepted = accepted_values(values, rule)
     if values and not accepted:
-        expected = f"one of {', '.join(rule.choices)}" if rule.choices else FORMATS[rule.format][1]
+        expected = f"one of {', '.join(rule.choices)}" if rule.choices else FORMATS[format_of(rule)][1]
         result, why = False, f"{name} is always {expected}"
     elif (
         may_be_missing
@@ -229,4 +250,4 @@ def _is_always_true(field: FieldDescriptor, rule: PayloadValue) -> bool:
         return False
     if field.message_type is not None:
         return field.message_type.full_name != "google.protobuf.Duration" and payload_form(field.message_type) != UNION
-    return bool(rule.choices) or (rule.format in FORMATS and rule.format != PayloadValue.FORMAT_DECIMAL)
+    return bool(rule.choices) or (format_of(rule) in FORMATS and rule.format != PayloadValue.FORMAT_DECIMAL)

@@ -1,6 +1,6 @@
 """Dataclasses survive the wire, and an edited dataclass never misreads a stored payload."""
 
-from collections.abc import Sequence
+from collections import deque
 from dataclasses import InitVar, dataclass, field, make_dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -107,7 +107,7 @@ def test_empty_values_are_not_replaced_by_defaults():
     [
         object,
         complex,
-        Sequence[int],
+        deque[int],
         list[object],
         list[int] | list[str],
         tuple[()],
