@@ -22,7 +22,7 @@ PAUSE_S = 0.05
 MAX_PAUSE_S = 1.0
 """Limits the pause that an instance asks for. Another replica behind its address may have room."""
 DOUBLING_S = 0.25
-"""Longer than the SDK lets a call wait before it turns it away."""
+"""The shortest time between doublings. It is longer than the SDK lets a call wait before it turns it away."""
 MAX_DOUBLINGS = 10
 """After these, the limit is forgotten."""
 FREE_CALLS, RAMP_CALLS = 96, 32
@@ -30,6 +30,9 @@ SLOW_PING_S = 0.4
 """A slower ping halves the calls in flight, because an event loop at either end is losing their time."""
 RAMP_MEMORY_S = 1.0
 """Room that is unused after this long is given up, so that the next burst is spread too."""
+STARVED_CALLS, STARVED_MEMORY_S = 4, 60.0
+"""For this long after an instance was slow to turn a call away, this count replaces `FREE_CALLS` and `RAMP_CALLS`. A
+process with a tenth of a core cannot read and answer `FREE_CALLS` within their timeout."""
 
 
 def pause_after(reply: AttemptResult) -> float:
@@ -46,23 +49,33 @@ class Ramp:
     def __init__(self, ping: Callable[[], Coroutine[None, None, object]]) -> None:
         self._ping = ping
         self._ceiling, self._until_s = 0, -math.inf
+        self._starved_until_s = -math.inf
         self.pinging: asyncio.Task[None] | None = None
 
+    def turned_away(self, round_trip_s: float) -> None:
+        """Record the duration of a call that was turned away. No handler ran, so it measures the same as a ping."""
+        if round_trip_s >= SLOW_PING_S:
+            self._starved_until_s = asyncio.get_running_loop().time() + STARVED_MEMORY_S
+
     def allows_more_than(self, call_count: int, on_growth: Callable[[], None]) -> bool:
-        if call_count < FREE_CALLS:
+        now_s = asyncio.get_running_loop().time()
+        free, growth = (STARVED_CALLS, STARVED_CALLS) if now_s < self._starved_until_s else (FREE_CALLS, RAMP_CALLS)
+        if call_count < free:
             return True
-        if (now_s := asyncio.get_running_loop().time()) > self._until_s:
-            self._ceiling, self._until_s = min(self._ceiling, call_count + RAMP_CALLS), now_s + RAMP_MEMORY_S
+        if now_s > self._until_s:
+            self._ceiling, self._until_s = min(self._ceiling, call_count + growth), now_s + RAMP_MEMORY_S
         if call_count >= self._ceiling and self.pinging is None:
             with untraced():
-                self.pinging = asyncio.create_task(self._grow(call_count, on_growth), name="ping a participant")
+                self.pinging = asyncio.create_task(
+                    self._grow(call_count + growth, on_growth), name="ping a participant"
+                )
         return call_count < self._ceiling
 
-    async def _grow(self, call_count: int, on_growth: Callable[[], None]) -> None:
+    async def _grow(self, ceiling: int, on_growth: Callable[[], None]) -> None:
         now = asyncio.get_running_loop().time
         sent_s = now()
         await self._ping()
-        self._ceiling = call_count + RAMP_CALLS if now() - sent_s < SLOW_PING_S else self._ceiling // 2
+        self._ceiling = ceiling if now() - sent_s < SLOW_PING_S else self._ceiling // 2
         self.pinging = None
         on_growth()
 
@@ -75,6 +88,7 @@ class Window:
     methods: set[str]
     size: int = 0
     probe_s: float = 0.0
+    doubling_s: float = DOUBLING_S
 
 
 class Backpressure:
@@ -89,11 +103,13 @@ class Backpressure:
         if not self._in_flight[address, method]:
             del self._in_flight[address, method]
 
-    def turned_away(self, address: str, method: str, reply: AttemptResult) -> float:
+    def turned_away(self, address: str, method: str, reply: AttemptResult, round_trip_s: float) -> float:
         """Record the reply to a call that is still counted. Return the seconds until the next probe."""
         window = self._windows.setdefault(address, {}).setdefault(reply.full_limit, Window(reply, set()))
         window.reply = reply
         window.methods.add(method)
+        # A busy instance is slow to turn a probe away. More probes meanwhile would only make it slower.
+        window.doubling_s = max(DOUBLING_S, 2 * round_trip_s)
         pause_s = pause_after(reply)
         window.size, window.probe_s = self._load(address, window) - 1, asyncio.get_running_loop().time() + pause_s
         return pause_s
@@ -107,7 +123,7 @@ class Backpressure:
             return True
         now_s = asyncio.get_running_loop().time()
         for limit, window in tuple(windows.items()):
-            doublings = int((now_s - window.probe_s) // DOUBLING_S)
+            doublings = int((now_s - window.probe_s) // window.doubling_s)
             if doublings > MAX_DOUBLINGS:
                 del windows[limit]
             elif method in window.methods:

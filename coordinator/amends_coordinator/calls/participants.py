@@ -130,7 +130,7 @@ class GrpcParticipants:
     ) -> AttemptResult:
         """Send the attempt and release its slot."""
         slot.connection.call_count += 1
-        reply_count = slot.connection.reply_count
+        reply_count, sent_s = slot.connection.reply_count, self._clock.elapsed_s()
         try:
             timeout_us = min(request.timeout_us, request.deadline_time - self._clock.now())
             if timeout_us < MIN_TIMEOUT_US:
@@ -149,7 +149,9 @@ class GrpcParticipants:
                 instances=_short_ids(receivers),
             )
             if answer.full_limit:
-                pause_s = self._capacity.backpressure.turned_away(slot.instance.address, request.method, answer)
+                address, round_trip_s = slot.instance.address, self._clock.elapsed_s() - sent_s
+                pause_s = self._capacity.backpressure.turned_away(address, request.method, answer, round_trip_s)
+                slot.connection.ramp.turned_away(round_trip_s)
                 self._capacity.probe_later(request.participant, pause_s)
         finally:
             slot.connection.call_count -= 1

@@ -5,11 +5,21 @@ import asyncio
 import pytest
 
 from amends.testing import VirtualLoop
-from amends_coordinator.calls.backpressure import DOUBLING_S, Backpressure
+from amends_coordinator.calls.backpressure import (
+    DOUBLING_S,
+    FREE_CALLS,
+    SLOW_PING_S,
+    STARVED_CALLS,
+    STARVED_MEMORY_S,
+    Backpressure,
+    Ramp,
+)
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+FULL = AttemptResult(outcome=Outcome.NOT_SENT, full_limit="threads")
 
 
 def run(main):
@@ -31,7 +41,7 @@ def test_methods_share_the_window_of_a_full_limit():
         pressure = Backpressure()
         for method in ("hold", "pay"):
             pressure.count("a", method, 3)
-            pause_s = pressure.turned_away("a", method, AttemptResult(outcome=Outcome.NOT_SENT, full_limit="threads"))
+            pause_s = pressure.turned_away("a", method, FULL, round_trip_s=0.1)
             pressure.count("a", method, -1)
         assert [send_all(pressure, "pay"), send_all(pressure, "mail"), send_all(pressure, "pay", "b")] == [0, 100, 100]
         pressure.count("a", "hold", -1)
@@ -42,3 +52,51 @@ def test_methods_share_the_window_of_a_full_limit():
             await asyncio.sleep(DOUBLING_S)
 
     run(main)
+
+
+def test_slow_instance_gets_no_more_probes_until_it_could_have_replied():
+    async def main():
+        pressure = Backpressure()
+        pressure.count("a", "hold", 3)
+        pause_s = pressure.turned_away("a", "hold", FULL, round_trip_s=3)
+        pressure.count("a", "hold", -1)
+        await asyncio.sleep(pause_s + 0.01)
+        for probes in (1, 0, 1):
+            assert send_all(pressure, "hold") == probes
+            await asyncio.sleep(3)
+
+    run(main)
+
+
+@pytest.mark.parametrize(("round_trip_s", "free"), [(0.1, FREE_CALLS), (SLOW_PING_S, STARVED_CALLS)])
+def test_instance_that_is_slow_to_turn_a_call_away_gets_few_calls_for_a_while(round_trip_s, free):
+    async def main():
+        ramp = Ramp(lambda: asyncio.sleep(2 * SLOW_PING_S))
+        ramp.turned_away(round_trip_s)
+        assert await calls_per_ping(ramp, 3) == [free] * 3
+        await asyncio.sleep(STARVED_MEMORY_S)
+        assert await calls_per_ping(ramp, 1) == [FREE_CALLS]
+
+    run(main)
+
+
+def test_starved_instance_gets_more_calls_after_each_quick_ping():
+    """Handlers that only wait cost no processor time, so they must not block other calls."""
+
+    async def main():
+        ramp = Ramp(lambda: asyncio.sleep(0.01))
+        ramp.turned_away(SLOW_PING_S)
+        assert await calls_per_ping(ramp, 3) == [STARVED_CALLS, 2 * STARVED_CALLS, 3 * STARVED_CALLS]
+
+    run(main)
+
+
+async def calls_per_ping(ramp, pings):
+    """Send calls that never end, and return how many are in flight at each ping."""
+    call_count, counts = 0, []
+    for _ in range(pings):
+        while ramp.allows_more_than(call_count, on_growth=lambda: None):
+            call_count += 1
+        counts.append(call_count)
+        await ramp.pinging
+    return counts

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from amends_coordinator.calls.backpressure import FREE_CALLS, RAMP_CALLS
+from amends._shared import headers
+from amends_coordinator.calls.backpressure import FREE_CALLS, RAMP_CALLS, SLOW_PING_S, STARVED_CALLS
 from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, Outcome, StepKind
@@ -63,9 +64,10 @@ class Directory:
 
 @dataclass(slots=True)
 class BlockingServer:
-    """A server that holds each call until `gate` opens."""
+    """A server that holds each call until `gate` opens. If `is_starved`, it turns its next call away slowly."""
 
     address: str = ""
+    is_starved: bool = False
     gate: asyncio.Event = field(default_factory=asyncio.Event)
     begun: list[str] = field(default_factory=list[str])
     remaining_s: list[float] = field(default_factory=list[float])
@@ -75,6 +77,10 @@ class BlockingServer:
 
     async def answer(self, _: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         """Serve one call."""
+        if self.is_starved:
+            self.is_starved = False
+            await asyncio.sleep(1.1 * SLOW_PING_S)
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "full", ((headers.EXECUTED, "no"), (headers.FULL, "rate")))
         metadata = {key: value for key, value in context.invocation_metadata() or ()}  # noqa: C416 - `dict` would take it for a mapping
         self.begun.append(str(metadata["amends-saga-id"]))
         self.remaining_s.append(context.time_remaining())
@@ -384,3 +390,16 @@ async def test_burst_grows_by_one_ramp_per_round_trip() -> None:
         assert desk.pings >= 4
         desk.gate.set()
         assert {answer.outcome for answer in await calls} == {Outcome.SUCCEEDED}
+
+
+async def test_slow_turn_away_spreads_the_calls_of_every_method() -> None:
+    directory, count = Directory(), 4 * STARVED_CALLS
+    async with listening(BlockingServer(is_starved=True)) as desk, calling(directory) as participants:
+        directory.add("a", desk.address, capacity=0)
+        made = calls(participants, request("first", service="desk.Limited"))
+        await eventually(lambda: desk.has_begun(1), what="the call that was turned away")
+        made += calls(participants, *(request(f"s{number}") for number in range(count)))
+        await eventually(lambda: desk.has_begun(1 + count), what="every call")
+        assert desk.pings >= 4
+        desk.gate.set()
+        assert {answer.outcome for answer in await asyncio.gather(*made)} == {Outcome.SUCCEEDED}
