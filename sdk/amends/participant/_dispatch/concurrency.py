@@ -88,7 +88,11 @@ REMEMBERED_KEYS = 10_000
 
 
 class KeyInUseError(Exception):
-    """The call must not run: its key was used for another request, or a duplicate is still running."""
+    """The call must not run, because its key was used for another request."""
+
+
+class StillRunningError(KeyInUseError):
+    """The call's deadline passed while it waited for a duplicate or its action. That is normal for a slow handler."""
 
 
 class KeyMemory:
@@ -159,7 +163,7 @@ class KeyMemory:
 
 
 async def wait_on_loop(other: Future[None], step: StepContext) -> None:
-    """Wait for a conflicting call. Raises `KeyInUseError` at the step's deadline."""
+    """Wait for a conflicting call. Raises `StillRunningError` at the step's deadline."""
     try:
         async with asyncio.timeout(step.time_remaining()):
             await asyncio.wrap_future(other)
@@ -175,8 +179,8 @@ def wait_in_thread(other: Future[None], step: StepContext) -> None:
         raise _still_running(step) from None
 
 
-def _still_running(step: StepContext) -> KeyInUseError:
-    return KeyInUseError(
+def _still_running(step: StepContext) -> StillRunningError:
+    return StillRunningError(
         f"a copy of this call or its action is running (key {step.key} of ledger {step.ledger!r}), "
         "so this call did not run; retry later"
     )
