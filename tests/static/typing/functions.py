@@ -92,6 +92,25 @@ trip.step("chosen", book(not_none(reply.response.accepted)), when=is_set(reply.r
 book(reply.response.accepted)  # M18 the answer may be None
 
 
+class Desk:
+    @hotels.step
+    async def check_in(self, request: Stay) -> Booking:
+        raise NotImplementedError
+
+    @check_in.compensate
+    async def check_out(self, request: Stay, booking: Booking | None) -> None:
+        assert_type(await self.check_in(request), Booking)
+
+    @hotels.step(concurrency=2)
+    def bill(self, request: Booking) -> None: ...
+
+
+assert_type(trip.step("desk", Desk.check_in(trip.input)).response.number, int)
+assert_type(Desk().bill(Booking(1)), None)
+Desk.bill(trip.input)  # M19 another request type for a method
+Desk().bill(Stay("Oslo"))  # M20 another request type for a bound method
+
+
 async def run(client: SagaClient) -> None:
     assert_type(await (await client.start(trip, Stay("Oslo"))).result(), Booking)
     await client.start(trip, Booking(1))  # M12 another input

@@ -25,12 +25,12 @@ class Held:
 
 
 @asynccontextmanager
-async def process(service, request):
+async def process(service, request, instance=None):
     """Serve with empty memory. Yields a function that makes the call of one direction and returns its status."""
     message = to_message(type(request), request, "the request")
     both = GetMessageClass(service.descriptor.methods_by_name["CompensateHold"].input_type)(action_request=message)
     server = ParticipantServer("seats", coordinator=NO_COORDINATOR, stop_grace_s=0)
-    server.add(service)
+    server.add(instance or service)
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
 
         async def call(direction, step=STEP):
