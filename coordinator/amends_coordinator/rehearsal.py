@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
 
 __all__ = [
+    "MAX_WAIT_S",
     "Answer",
     "CallRequest",
     "CoordinatorHooks",
@@ -69,6 +70,9 @@ Answer = AttemptResult
 
 LEASE_US = 100 * 366 * 86_400 * 1_000_000
 """The participant lease is a century long, because in-process participants never renew it."""
+
+MAX_WAIT_S = 3_600.0
+"""The longest `WaitSaga` call. With the usual minute, a client's polls would be most of a long wait's cost."""
 
 
 class RehearsedClock:
@@ -117,6 +121,9 @@ class CoordinatorHooks:
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
         """Wrap a ledger write. `commit` makes it durable."""
         return await commit()
+
+    def skipped(self, idle_s: float) -> None:
+        """Note that this much time has passed without a sweep, while a saga waited for a timer."""
 
     def failed(self, saga_id: str, error: BaseException) -> None:
         """Handle an internal error. The engine retries the saga. An empty `saga_id` means that the engine stopped."""
@@ -180,7 +187,7 @@ class RehearsedCoordinator:
         ledger_name: str,
         settings: Mapping[str, float],
     ) -> None:
-        self._ledger = WatchedLedger(store, around=hooks)
+        self._ledger = WatchedLedger(store, around=hooks, clock=clock)
         self._hooks = hooks
         self._participants = participants
         telemetry = RehearsedTelemetry(hooks)
@@ -211,6 +218,7 @@ class RehearsedCoordinator:
                 ledger_name=ledger_name,
                 payload_limit_bytes=limit_bytes,
                 saga_limit_bytes=engine_settings.saga_limit_bytes,
+                max_wait_s=MAX_WAIT_S,
             ),
             runner=self._engine,
             commands=self._engine.commands,

@@ -59,7 +59,7 @@ class EmbeddedError(AmendsError):
 
 
 class UnsupportedRuntimeError(AmendsError):
-    """A blocking call would hang here, for example under gevent. The message says what to use instead."""
+    """A call cannot work here, for example under gevent or freezegun. The message says what to use instead."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -248,7 +248,7 @@ class WatchHub:
 
     async def _poll(self, ids: list[SagaId]) -> None:
         with suppress(LedgerUnavailableError):  # subscribers keep waiting through an outage
-            for saga_id, version in (await self._context.ledger.write_counts(ids)).items():
+            for saga_id, version in (await self._context.ledger.write_counts(ids, is_poll=True)).items():
                 if any(each.version < version for each in self._subscriptions.get(saga_id, ())):
                     await self._reload(saga_id)
 

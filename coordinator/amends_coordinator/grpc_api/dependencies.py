@@ -13,6 +13,7 @@ from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.message_budget import RequestBudget
 from amends_coordinator.grpc_api.response_size import unstated_limit_bytes
 from amends_coordinator.grpc_api.trace_context import PROPAGATORS
+from amends_coordinator.grpc_api.validation import WAIT_DEFAULT_S
 
 if TYPE_CHECKING:
     import grpc
@@ -37,6 +38,7 @@ class ApiSettings:
     payload_limit_bytes: int
     saga_limit_bytes: int = 64 << 20
     max_running_bytes: int = sys.maxsize
+    max_wait_s: float = WAIT_DEFAULT_S
     default_response_limit_bytes: int | None = None
     propagators: frozenset[str] = PROPAGATORS
     unix_address: str = ""

@@ -149,15 +149,15 @@ class Checks:
             self.fault(path, f"must not be negative, got {number}")
         return number
 
-    def wait_seconds(self, path: str, timeout: Duration | None) -> float:
+    def wait_seconds(self, path: str, timeout: Duration | None, limit_s: float = WAIT_DEFAULT_S) -> float:
         if timeout is None:
             return WAIT_DEFAULT_S
         whole, nanos = timeout.seconds, timeout.nanos
         seconds = whole + nanos / NANOS_PER_SECOND
         if abs(nanos) >= NANOS_PER_SECOND or whole * nanos < 0:
             self.fault(path, _BAD_DURATION)
-        elif not 0 <= seconds <= WAIT_DEFAULT_S:
-            self.fault(path, f"must be from 0 to {WAIT_DEFAULT_S:g} s, got {seconds:g} s; call again to wait longer")
+        elif not 0 <= seconds <= limit_s:
+            self.fault(path, f"must be from 0 to {limit_s:g} s, got {seconds:g} s; call again to wait longer")
         return seconds
 
     def timeout_us(self, path: str, timeout: Duration) -> int:

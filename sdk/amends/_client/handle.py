@@ -43,8 +43,6 @@ Out = TypeVar("Out")
 Signal = TypeVar("Signal")
 Res = TypeVar("Res")
 
-LONG_POLL_S = 50.0
-"""Below 60 s, which is the coordinator's maximum and the default idle timeout of nginx."""
 POLL_MARGIN_S = 5.0
 """Added to the deadline of a long poll to allow for network delay."""
 OUTCOMES = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATION_FAILED)
@@ -298,7 +296,7 @@ async def _wait(
     now, doing, outage = asyncio.get_running_loop().time, f"waiting for saga {saga_id!r}", None
     while True:
         sent_s = now()
-        wait_s = max(0.001, min(deadline_s - sent_s, PROBE_WAIT_S if outage else LONG_POLL_S))
+        wait_s = max(0.001, min(deadline_s - sent_s, PROBE_WAIT_S if outage else transport.timeouts.long_poll_s))
         request.wait_timeout.FromTimedelta(timedelta(seconds=wait_s))
         try:
             call = transport.call_once(transport.sagas.WaitSaga, request, doing=doing, timeout_s=wait_s + POLL_MARGIN_S)

@@ -33,12 +33,14 @@ class Notices:
         warn: Receives each warning.
         on_outage: Receives the error when an outage starts, and None when it ends.
         cli_address: The `--coordinator` of a repair command.
+        max_tick_s: The checks of a long wait slow down to this interval. A rehearsal raises it, to make days cheap.
     """
 
     def __init__(self, get_saga: Callable[[str], Awaitable[Saga]], target: str = "") -> None:
         self.warn: Callable[[str], None] = logging.getLogger("amends.client").warning
         self.on_outage: Callable[[CoordinatorUnavailableError | None], None] = self._warn_of_outage
         self.cli_address = target
+        self.max_tick_s = FIRST_CHECK_S
         self._get_saga = get_saga
         self._seen_letters = OrderedDict[str, None]()
         self._letter_counts, self._window_end_s = Counter[tuple[str, str, int]](), 0.0
@@ -119,7 +121,8 @@ class Notices:
             self._timer, self._interval_s = None, FIRST_CHECK_S
             return
         loop, wait = asyncio.get_running_loop(), next(iter(self._waits))
-        self._timer = loop.call_later(FIRST_CHECK_S, self._tick)
+        tick_s = min(max(FIRST_CHECK_S, (loop.time() - wait.started_s) / 10), self.max_tick_s)
+        self._timer = loop.call_later(tick_s, self._tick)
         if self._in_outage or loop.time() < max(self._next_check_s, wait.started_s + FIRST_CHECK_S):
             return
         self._waits[wait] = self._waits.pop(wait)  # round robin

@@ -9,9 +9,9 @@ from typing import Any, TypeVar, cast
 import grpc
 
 from amends._client.arguments import trace_headers
-from amends._client.handle import LONG_POLL_S, failure_of
+from amends._client.handle import failure_of
 from amends._client.starts import DrivenAttempt
-from amends._client.transport import PROBE_WAIT_S, Outage, Request, Response, Transport
+from amends._client.transport import LONG_POLL_S, PROBE_WAIT_S, Outage, Request, Response, Transport
 from amends._connection.channel import MAX_BACKOFF_S
 from amends._shared.batching import DescriptorSet
 from amends._shared.tracing import untraced

@@ -26,6 +26,7 @@ from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
 from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
+from amends._connection.fake_clocks import refuse_fake_clock
 from amends._shared import django_pools, headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
@@ -49,6 +50,8 @@ Detail = TypeVar("Detail", ErrorInfo, BadRequest, RetryInfo)
 LARGE_INPUT_BYTES = SMALL_REQUEST_BYTES
 LARGE_START_COUNT = 16
 """A client sends this many starts with a large input at once. More would only wait in the coordinator's memory."""
+LONG_POLL_S = 50.0
+"""Below 60 s, which is the coordinator's maximum and the default idle timeout of nginx."""
 PROBE_WAIT_S = 0.1
 """The server-side wait of a retried long poll. It is short so that a response arrives before any proxy times out."""
 BUSY_LIMIT_S = 300.0
@@ -67,6 +70,7 @@ class Timeouts:
     watch_unavailable_s: float = math.inf
     busy_s: float = 0.0
     """See `BUSY_LIMIT_S`."""
+    long_poll_s: float = LONG_POLL_S
 
 
 class Outage:
@@ -121,6 +125,7 @@ class Transport:
         )
         self.channel = channel or self.failover.for_stubs()
         self.spare_count = 0 if channel else self.failover.spare_count
+        self._is_on_network = channel is None
         self.sagas = SagaServiceStub(self.channel)
         enabled = (batching or channel is None) and allows_batching(overrides)
         self.batcher = StartBatcher(self.channel, enabled=enabled, identity=partial(_identity, credentials))
@@ -342,6 +347,8 @@ class Transport:
             response = await send()
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # it would keep the gRPC call alive, which makes a fork unsafe
+            if error.code() is StatusCode.DEADLINE_EXCEEDED and self._is_on_network:
+                refuse_fake_clock()
             if self.spare_count and self._is_node_failure(error, sent_s):
                 await self.failover.fail_over(generation)
             # Keep the new error out of local variables: a reference cycle would keep the request in memory.

@@ -64,7 +64,7 @@ class CountingLedger(MemoryLedger):
         self.asked["load"] += 1
         return await super().load(saga_id)
 
-    async def write_counts(self, ids: Sequence[SagaId]) -> dict[SagaId, int]:
+    async def write_counts(self, ids: Sequence[SagaId], *, is_poll: bool = False) -> dict[SagaId, int]:
         self.asked["write_counts"] += 1
         self.ids.append(ids)
         if self.away:

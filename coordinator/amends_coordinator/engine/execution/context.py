@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -58,7 +59,8 @@ class DriverContext:
 
     @cached_property
     def uptime(self) -> UptimeTracker:
-        return UptimeTracker(self.clock.now(), sweep_interval_s=self.settings.sweep_interval_s)
+        interval_s = self.settings.sweep_interval_s if self.detects_pauses else math.inf
+        return UptimeTracker(self.clock.now(), sweep_interval_s=interval_s)
 
     @cached_property
     def holds(self) -> ActiveHolds:

@@ -66,6 +66,7 @@ class SagaReader:
         self._definitions = dependencies.definitions
         self._ledger_name = dependencies.settings.ledger_name
         self._saga_limit_bytes = dependencies.settings.saga_limit_bytes
+        self._max_wait_s = dependencies.settings.max_wait_s
         self._unstated_limit_bytes = dependencies.boundary.unstated_limit_bytes
         self._budget = MessageBudget()
         self._queue = ReadQueue(self._budget, self._ledger)
@@ -112,7 +113,7 @@ class SagaReader:
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
         timeout = request.wait_timeout if request.HasField("wait_timeout") else None
-        timeout_s = checks.wait_seconds("wait_timeout", timeout)
+        timeout_s = checks.wait_seconds("wait_timeout", timeout, self._max_wait_s)
         step = StepName(checks.text("step", request.step, _STEP, example="book")) if request.step else None
         checks.raise_if_any()
         if step is not None:

@@ -231,7 +231,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         steps_done = {stored.saga.id: stored.saga.steps_done for stored in shown if stored.saga.steps_done}
         return Page(sagas=tuple(self._summaries(shown)), next=further, steps_done=steps_done)
 
-    async def write_counts(self, ids: Sequence[SagaId]) -> dict[SagaId, int]:
+    async def write_counts(self, ids: Sequence[SagaId], *, is_poll: bool = False) -> dict[SagaId, int]:
         await self._reading()
         return {saga_id: self.store.records[saga_id].stored.version for saga_id in ids if saga_id in self.store.records}
 

@@ -1,22 +1,33 @@
-"""An in-memory ledger with fault hooks around its writes, for rehearsals."""
+"""An in-memory ledger for rehearsals, with fault hooks around its writes.
+
+The engine polls its ledger every few seconds, which would make a virtual month take minutes. So while no saga is due
+soon, this ledger delays the polls until one is, or until the next write.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
-    from amends_coordinator.core.model.ids import NodeId, SagaId
+    from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.ledger.memory.ledger import MemoryStore
-    from amends_coordinator.ports.ledger import AbortResult, AuditEntry, NewSaga, Started, Write
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger import AbortResult, AuditEntry, Claimed, ClaimQuota, NewSaga, Started, Write
 
 T = TypeVar("T")
+
+DUE_SOON_S = 60.0
+"""Polls resume this long before a saga is due, so that its sweep is as punctual as ever."""
+MAX_IDLE_S = 6 * 3_600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,20 +41,26 @@ class LedgerWrite:
 
 
 class WriteHook(Protocol):
-    """A hook around each write."""
+    """A hook around each write, and one after idle time."""
 
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
         """Wrap a write. Calling `commit` makes it durable."""
+        ...
+
+    def skipped(self, idle_s: float) -> None:
+        """Note that this much time has passed without a sweep, while a saga waited for a timer."""
         ...
 
 
 class WatchedLedger(MemoryLedger):
     """An in-memory ledger that passes each write through a hook and can simulate a killed process."""
 
-    def __init__(self, store: MemoryStore, *, around: WriteHook) -> None:
+    def __init__(self, store: MemoryStore, *, around: WriteHook, clock: Clock) -> None:
         super().__init__(store)
         self._watcher = around
+        self._clock = clock
         self._is_dead = False
+        self._written = asyncio.Event()
 
     def die(self) -> None:
         """Simulate a kill. Later reads and writes block forever."""
@@ -74,8 +91,49 @@ class WatchedLedger(MemoryLedger):
             lambda: super(WatchedLedger, self).request_abort(saga_id, failure=failure, audit=audit, driver=driver),
         )
 
+    async def claim(
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
+    ) -> Claimed:
+        claimed = await super().claim(now=now, limit=limit, held=held, room=room)
+        due_time, began_s = self._next_due_time(), self._clock.elapsed_s()
+        await self._idle(due_time)  # A claimed saga is due, so only an empty result is delayed.
+        if due_time is not None:
+            self._watcher.skipped(self._clock.elapsed_s() - began_s)
+        return claimed
+
+    async def heartbeat(self, now: Instant) -> None:
+        await super().heartbeat(now)
+        await self._idle(self._next_due_time())
+
+    async def purge(self, *, ended_before: Instant, limit: int) -> int:
+        if not (count := await super().purge(ended_before=ended_before, limit=limit)):
+            kept = (record.stored.saga.ended_time for record in self.store.records.values() if not record.stored.purged)
+            oldest = min((each for each in kept if each is not None and each >= ended_before), default=None)
+            await self._idle(None if oldest is None else oldest + self._clock.now() - ended_before)
+        return count
+
+    async def write_counts(self, ids: Sequence[SagaId], *, is_poll: bool = False) -> dict[SagaId, int]:
+        if is_poll:
+            await self._idle(self._next_due_time())
+        return await super().write_counts(ids)
+
+    def _next_due_time(self) -> Instant | None:
+        due_times = (record.stored.saga.due_time for record in self.store.records.values())
+        return min((each for each in due_times if each is not None), default=None)
+
+    async def _idle(self, due_time: int | None) -> None:
+        idle_s = MAX_IDLE_S if due_time is None else (due_time - self._clock.now()) / 1e6 - DUE_SOON_S
+        if idle_s > 0:
+            self._written.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(idle_s, MAX_IDLE_S)):
+                    await self._written.wait()
+
     async def _around(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
-        result = await self._watcher.write(write, commit)
+        try:
+            result = await self._watcher.write(write, commit)
+        finally:  # A hook may fail after the commit.
+            self._written.set()
         await self._live()
         return result
 

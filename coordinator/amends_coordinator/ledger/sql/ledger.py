@@ -403,7 +403,7 @@ class SqlLedger:
         page = partial(reads.list_sagas, live=self._live, limit=limit, before=before)
         return await access.pool.run(lambda connection: page(connection, access.plans, wanted))
 
-    async def write_counts(self, ids: Sequence[SagaId]) -> dict[SagaId, int]:
+    async def write_counts(self, ids: Sequence[SagaId], *, is_poll: bool = False) -> dict[SagaId, int]:
         return await self._opened().pool.run(lambda connection: reads.write_counts(connection, ids))
 
     async def count_by_state(self) -> dict[SagaState, int]:

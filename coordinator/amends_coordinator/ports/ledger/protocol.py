@@ -228,8 +228,11 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         """
         ...
 
-    async def write_counts(self, ids: Sequence[SagaId]) -> dict[SagaId, int]:
-        """Return the version of each existing saga, even an unreadable one. Watchers poll this, so it must be cheap."""
+    async def write_counts(self, ids: Sequence[SagaId], *, is_poll: bool = False) -> dict[SagaId, int]:
+        """Return the version of each existing saga, even an unreadable one.
+
+        Watchers poll this, so it must be cheap. A ledger may delay a poll while it knows that no version changes.
+        """
         ...
 
     async def count_by_state(self) -> dict[SagaState, int]:

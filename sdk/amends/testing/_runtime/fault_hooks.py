@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from amends.participant._guards import about_to_commit
 from amends.participant.context import Direction, StepKind
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from amends.testing._runtime.fault import Fault
     from amends.testing._runtime.journal import JournalEvent
+    from amends.testing._runtime.virtual_time import VirtualLoop
     from amends_coordinator.rehearsal import Answer, CallRequest, LedgerWrite
 
 T = TypeVar("T")
@@ -87,6 +88,10 @@ class JournalingHooks(CoordinatorHooks):
             return result
 
         return await self._fault.write(site, committing)
+
+    def skipped(self, idle_s: float) -> None:
+        """Keep a saga's timer from using up the run's duration."""
+        cast("VirtualLoop", asyncio.get_running_loop()).extend(idle_s)
 
     def failed(self, saga_id: str, error: BaseException) -> None:
         """Record an internal error of the coordinator."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
@@ -39,7 +39,14 @@ from amends.testing._runtime.scheduler import begin_handler
 from amends.testing._runtime.virtual_time import VirtualLoop, WrongLoopError
 from amends.v1 import operator_service_pb2, saga_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from amends_coordinator.rehearsal import Instant, MemoryStore, RehearsedClock, RehearsedCoordinator, RehearsedIds
+from amends_coordinator.rehearsal import (
+    MAX_WAIT_S,
+    Instant,
+    MemoryStore,
+    RehearsedClock,
+    RehearsedCoordinator,
+    RehearsedIds,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -415,9 +422,11 @@ class RehearsedClient(SagaClient):
 
     def __init__(self, channel: grpc.aio.Channel, *, new_saga_id: Callable[[], str]) -> None:
         super().__init__(TARGET, unavailable_timeout=UNAVAILABLE_TIMEOUT)
+        self._timeouts = replace(self._timeouts, long_poll_s=MAX_WAIT_S)
         self._in_process_channel, self._new_saga_id = channel, new_saga_id
 
     async def __aenter__(self) -> SagaClient:
         self._transport = Transport(TARGET, self._timeouts, channel=self._in_process_channel, batching=True)
         self._transport.batcher.min_in_flight = sys.maxsize  # a start then takes the same turns, alone or among others
+        self._transport.notices.max_tick_s = MAX_WAIT_S
         return self

@@ -48,7 +48,7 @@ PATIENCE_S = 30.0
 """Real seconds for which the clock may pause before a run counts as stuck."""
 
 LONGEST = timedelta(days=2)
-"""How much virtual time a run may take."""
+"""How much virtual time a run may take by default, beyond the time in which its sagas only wait for their timers."""
 
 DEADLOCKED_CALLS = 3
 """How many calls must reach their deadline in the same hopeless wait before the run counts as stuck."""
@@ -82,7 +82,7 @@ def run(
     *,
     seed: int = 0,
     patience_s: float = PATIENCE_S,
-    longest: timedelta = LONGEST,
+    longest: timedelta | None = None,
 ) -> T:
     """Run an async function on a new virtual-time event loop and return its result.
 
@@ -93,7 +93,7 @@ def run(
         main: An async function without arguments.
         seed: Seed for IDs and jitter.
         patience_s: Real seconds for which external work may pause the virtual clock.
-        longest: The maximum virtual duration.
+        longest: The maximum virtual duration. Default: two days, plus the time in which all sagas sleep or wait.
 
     Raises:
         StuckError: The run deadlocked or exceeded a limit.
@@ -156,10 +156,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         iterations: How often the loop has polled for events. Internal.
     """
 
-    def __init__(self, *, seed: int = 0, patience_s: float = PATIENCE_S, longest: timedelta = LONGEST) -> None:
+    def __init__(self, *, seed: int = 0, patience_s: float = PATIENCE_S, longest: timedelta | None = None) -> None:
         self.seed, self.iterations = seed, 0
         self._patience_s = patience_s
-        self._longest_us = longest // timedelta(microseconds=1)
+        self._longest_us = (LONGEST if longest is None else longest) // timedelta(microseconds=1)
+        self._has_fixed_duration = longest is not None
         self._now_us = 0
         self._moved_at_s = time.monotonic()
         self._turns: deque[tuple[asyncio.Future[None], bool]] = deque()
@@ -330,6 +331,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                 f"finish. If the wait is deliberate, wrap it in `held()`.\n{format_waits(self)}"
             )
         return left_s
+
+    def extend(self, idle_s: float) -> None:
+        """Allow the run this much more virtual time, unless the user has set its duration."""
+        if not self._has_fixed_duration:
+            self._longest_us += round(idle_s * MICROS)
 
     def jump(self, delay_s: float | None) -> None:
         """Advance the clock by `delay_s`, which is None if no timer is set.
