@@ -114,6 +114,7 @@ async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
     assert (len(runs), end.unproven) == (1, False)
     assert end.reason == "DECLINED" if declines else isinstance(end, Committed)
     assert caplog.text.count("set timeout=") == 1
+    assert "was refused" not in caplog.text
 
 
 @pytest.mark.parametrize("style", ["declared", "client-driven"])

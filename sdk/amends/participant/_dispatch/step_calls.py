@@ -44,6 +44,7 @@ from amends.participant._dispatch.concurrency import (
     CallsInFlight,
     KeyInUseError,
     KeyMemory,
+    StillRunningError,
     run_to_completion,
 )
 from amends.participant._dispatch.exception_reports import ExceptionReporter
@@ -134,6 +135,9 @@ class StepCalls:
         except MalformedStepError as error:
             log.warning("a call of %s was refused: %s", call.method.name, error)
             return wire.status(grpc.StatusCode.UNIMPLEMENTED, str(error))
+        except StillRunningError as error:  # The coordinator reports its retries, and `_warn_of_timeout` the cause.
+            log.debug("a call of %s timed out while it waited: %s", call.method.name, error)
+            return wire.aborted(str(error))
         except KeyInUseError as error:
             log.warning("a call of %s was refused: %s", call.method.name, error)
             return wire.aborted(str(error))
