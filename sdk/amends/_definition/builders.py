@@ -8,56 +8,40 @@ from __future__ import annotations
 
 import logging
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from amends._definition.payloads import codec_of, unfollowed_code
 from amends._shared.builders import builder_rpc
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
-    from amends._definition.functions import FunctionStep, Service
+    from collections.abc import Callable
 
 log = logging.getLogger("amends.definition")
 
 
-def add_builder(service: Service, payload_class: type) -> None:
-    """Give a service the builder of a class, unless it has it. Raises `DefinitionError`."""
+def builder_of(payload_class: type) -> Callable[[object], object]:
+    """Return the function of a class's builder. Raises `DefinitionError`."""
     if (codec := codec_of(payload_class)) is None:
-        raise DefinitionError(f"{service.name} can build a dataclass or a Pydantic model, not {payload_class!r}")
-    rpc = builder_rpc(codec.message.DESCRIPTOR.full_name)
-    for step in service.steps:
-        if step.rpc == rpc and is_builder(step):
-            if step.request is payload_class:
-                return
-            if step.request.__module__ != payload_class.__module__:  # Otherwise a notebook may have run its cell again.
-                raise DefinitionError(
-                    f"{service.name} cannot build two classes named {payload_class.__name__}: rename one, or give it "
-                    "to another service"
-                )
+        raise DefinitionError(f"a service can build a dataclass or a Pydantic model, not {payload_class!r}")
 
     def build(payload: object) -> object:
         return payload
 
-    build.__name__, build.__annotations__ = rpc, {"payload": payload_class, "return": payload_class}
+    build.__name__ = builder_rpc(codec.message.DESCRIPTOR.full_name)
+    build.__annotations__ = {"payload": payload_class, "return": payload_class}
     vars(build)["builds_payload"] = payload_class
-    service.step(build)
+    return build
 
 
-def is_builder(step: FunctionStep[Any, Any]) -> bool:
-    """Return whether `add_builder` declared a step."""
-    return hasattr(step.function, "builds_payload")
-
-
-def declare_payload(saga: str, payload_class: type, built_by: Service | None) -> None:
-    """Have a saga's service build an input or signal class. Without one, warn of code that JSON would bypass."""
-    if built_by is None:
-        _warn_once(saga, payload_class)
-    elif codec_of(payload_class) is not None:
-        add_builder(built_by, payload_class)
+def built_class(function: object) -> type | None:
+    """Return the class that a function builds, or None if `builder_of` did not make the function."""
+    return getattr(function, "builds_payload", None)
 
 
 @cache
-def _warn_once(saga: str, payload_class: type) -> None:
+def warn_of_unfollowed_code(saga: str, payload_class: type) -> None:
+    """Warn once of the code in an input or signal class that JSON would bypass."""
     if found := unfollowed_code(payload_class):
         log.warning(
             "saga %r: amends cannot tell what %s %s, so JSON for %s may be refused or keep a wrong value."

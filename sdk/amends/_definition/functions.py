@@ -12,7 +12,7 @@ from itertools import product
 from types import MethodType, NoneType
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
-from amends._definition.builders import add_builder
+from amends._definition.builders import builder_of, built_class
 from amends._definition.descriptors import descriptor_of, descriptor_set
 from amends._definition.limits import Limit, declared_limits
 from amends._definition.methods import Call, Method, declarations
@@ -201,7 +201,16 @@ class Service:
     def builds(self, *classes: type) -> None:
         """Serve `Saga(built_by=)` for these input and signal classes in a process that does not import the saga."""
         for each in classes:
-            add_builder(self, each)
+            build = builder_of(each)
+            served = next((built_class(step.function) for step in self.steps if step.name == build.__name__), None)
+            if served is each:
+                continue
+            if served and served.__module__ != each.__module__:  # Otherwise a notebook may have run its cell again.
+                raise DefinitionError(
+                    f"{self.name} cannot build two classes named {each.__name__}: rename one, or give it to another "
+                    "service"
+                )
+            self.step(build)
 
     @property
     def descriptor(self) -> ServiceDescriptor:
@@ -458,7 +467,7 @@ def _is_interactive(function: Any) -> bool:
     """Return whether a REPL or a notebook has defined a function, and so may define it again."""
     inner = inspect.unwrap(function)
     has_file = "__file__" in getattr(inner, "__globals__", ("__file__",))
-    if payload_class := getattr(inner, "builds_payload", None):  # A builder is defined again with its class.
+    if payload_class := built_class(inner):  # A builder is defined again with its class.
         inner, has_file = payload_class, hasattr(sys.modules.get(payload_class.__module__), "__file__")
     return (hasattr(sys, "ps1") or not has_file) and "<locals>" not in inner.__qualname__
 

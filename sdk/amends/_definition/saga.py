@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cas
 
 from google.protobuf.message import Message
 
-from amends._definition.builders import declare_payload
+from amends._definition.builders import warn_of_unfollowed_code
 from amends._definition.conditions import data_source, response_condition
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
@@ -18,7 +18,7 @@ from amends._definition.functions import Service
 from amends._definition.methods import check_call, declarations
 from amends._definition.options import Retry, check_duration, check_identifier, check_type
 from amends._definition.order import NewStep
-from amends._definition.payloads import message_class
+from amends._definition.payloads import codec_of, message_class
 from amends._definition.references import FailureReference, Reference, Scope, Source, message_reference, saga_reference
 from amends._definition.steps import CallOptions, ForEach, SideCalls, Step, StepCall, StepKind, StepOptions
 from amends._definition.templates import Template, make_template
@@ -132,7 +132,7 @@ class Saga(Generic[In, Out]):
         self.output_type = None if output is None else _message_class(f"saga {name!r}: output", output)
         self.timeout, self.compensation_failure_policy = timeout, compensation_failure_policy
         self.built_by = built_by
-        declare_payload(name, input, built_by)
+        self._declare_payload(input)
         self.output_template: Template | None = None
         # Any: each step has its own request and response types.
         self._steps: list[Step[Any, Any]] = []
@@ -641,10 +641,16 @@ class Saga(Generic[In, Out]):
         if step.is_sleep or step.continues_on_timeout:
             check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
         if options.signal_class is not None:
-            declare_payload(self.name, options.signal_class, self.built_by)
+            self._declare_payload(options.signal_class)
         self._steps.append(step)
         self._scope.changes += 1
         return step
+
+    def _declare_payload(self, payload_class: type) -> None:
+        if self.built_by is None:
+            warn_of_unfollowed_code(self.name, payload_class)
+        elif codec_of(payload_class) is not None:
+            self.built_by.builds(payload_class)
 
     def _set_output(self, template: Template) -> None:
         where = f"output of saga {self.name!r}"

@@ -40,6 +40,7 @@ def fly(request: BookRequest) -> None: ...
 @fly.compensate
 def ground(request: BookRequest, response: None) -> None: ...
 async def ignores_unknown(request: Stay, booking: Booking) -> None: ...
+async def takes_three(request: Stay, booking: Booking, nights: int) -> None: ...
 async def finds_stay(request: Stay) -> Stay:
     raise NotImplementedError
 
@@ -54,7 +55,7 @@ trip.output(Booking)(number=room.response.number)
 book.compensate(ignores_unknown)  # M1 the response may be None
 book.compensate(ground)  # M2 another step's compensation
 book.lookup(finds_stay)  # M3 another response type
-hotels.step(ignores_unknown)  # M4 two parameters
+hotels.step(takes_three)  # M4 more parameters than a method has
 book(room.response)  # M5 another request type
 book(Stay(city=room.response.number))  # M6 an int for a str
 book(Stay(city=trip.input.town))  # M7 no such field

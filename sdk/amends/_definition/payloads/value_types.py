@@ -76,6 +76,9 @@ def is_instance(value: object, cls: type) -> bool:
     return isinstance(value, cls) or any((base.__module__, base.__qualname__) == name for base in type(value).__mro__)
 
 
+_TEXT_READERS: dict[type, Callable[[str], object]] = {Decimal: Decimal, UUID: UUID, date: date.fromisoformat}
+
+
 def _without_loss(value: object, kind: Any) -> object:
     """Convert a number to another kind of number, or a stored form to its value. Return None if it would change."""
     with suppress(ValueError, ArithmeticError):
@@ -86,8 +89,8 @@ def _without_loss(value: object, kind: Any) -> object:
             number = Decimal(int(value) if isinstance(value, Integral) else str(value))
             converted = kind(number)
             return converted if Decimal(str(converted)) == number else None
-        if kind in (Decimal, UUID, date) and isinstance(value, str):
-            read = getattr(kind, "fromisoformat", kind)(value)
+        if kind in _TEXT_READERS and isinstance(value, str):
+            read = _TEXT_READERS[kind](value)
             return read if str(read) == value else None
         if issubclass(kind, Enum) and type(value) in (str, int):
             return kind(value)

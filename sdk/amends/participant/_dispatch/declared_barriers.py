@@ -51,7 +51,7 @@ class DeclaredBarrier:
 
     def _reader(self, *, threaded: bool) -> ActionReader:
         if not self.has_database:
-            return ActionReader(None, threaded, partial(asyncio.sleep, 0, False), lambda: "no database", self._service)
+            return ActionReader(None, threaded, lambda: asyncio.sleep(0, False), lambda: "no database", self._service)
         # Each of these packages needs an extra and imports this one, so it is loaded by name.
         blocks = "amends.django._blocks" if isinstance(self._database, BarrierDatabase) else "amends.barrier.blocks"
         reader: ActionReader = import_module(blocks).declared_reader(self._database, threaded=threaded)

@@ -16,7 +16,7 @@ import grpc
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._definition.builders import is_builder
+from amends._definition.builders import built_class
 from amends._definition.functions import (
     COMPENSATE,
     LOOKUP,
@@ -170,7 +170,7 @@ class _Calls:
         self._needs_row = needs_row
 
     def action(self, message: Message) -> _Invocation:
-        if is_builder(self._step):
+        if built_class(self._step.function):
             return _Invocation((_decode(self._step.request, message, Reading.BUILD),), partial(self._response, None))
         step = current_step_or_none()  # Any step can serve as the compensation or lookup of another.
         is_action = step is None or step.direction is Direction.ACTION

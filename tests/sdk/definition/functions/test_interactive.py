@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from amends import Compensated, DefinitionError, Rejected, Saga, Service
+from amends import Committed, Compensated, DefinitionError, Rejected, Saga, Service
 from amends.participant import service_handler
 from amends.testing import Rehearsal, run
 from tests.sdk.definition.functions.stage import numbers
@@ -51,7 +51,7 @@ def test_functions_may_follow_a_saga(is_built):
         raise Rejected("declined")
 
     second.pivot("pay", pay(second.input))
-    assert outcome(service, first, Seat("a")).committed
+    assert isinstance(outcome(service, first, Seat("a")), Committed)
     assert isinstance(outcome(service, second, Seat("b")), Compensated)
     assert undone == [Seat("b")]
 
