@@ -32,6 +32,35 @@ async def main():
 asyncio.run(main())
 """
 
+USE_THE_METHODS = """
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import sessionmaker
+from amends import barrier
+from amends.testing import Rehearsal, run
+from stock import Item, Stock, order
+
+engine = create_engine("sqlite:///stock.db")
+barrier.TABLES.create_all(engine)
+with engine.begin() as connection:
+    connection.execute(text("CREATE TABLE stock AS SELECT 'tea' AS sku, 5 AS free"))
+
+def show():
+    with engine.connect() as connection:
+        print(connection.scalar(text("SELECT free FROM stock")))
+
+async def main():
+    async with Rehearsal({"stock": [Stock(sessionmaker(engine))]}) as rehearsal:
+        await rehearsal.run(order, Item("tea"))
+        show()
+        async with rehearsal.client.open() as saga:
+            await saga.call("take", Stock.take(Item("tea")))
+            show()
+            await saga.abort()
+        show()
+
+run(main)
+"""
+
 
 class HotelApi(BaseHTTPRequestHandler):
     """Applies each new key, then fails that first response. A proxy limits and misroutes some requests."""
@@ -90,6 +119,12 @@ def test_http_step_books_once_and_cancels_known_and_unknown_bookings(terminal, b
     reasons = ["SOLD_OUT", "SOLD_OUT", "BAD_REQUEST", "SOLD_OUT"]
     assert terminal.run("python client.py").splitlines() == ["Booking(booking_id='Rome')", *reasons, "Compensated"]
     assert bookings == ["Oslo", "Rome"]
+
+
+def test_method_steps_take_and_put_back_stock(terminal):
+    terminal.copy(GUIDE)
+    terminal.write("use.py", USE_THE_METHODS)
+    assert terminal.run("python use.py").splitlines() == ["4", "3", "4"]
 
 
 def test_http_guide(terminal):

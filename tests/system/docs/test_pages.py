@@ -127,6 +127,17 @@ def test_barrier_guide_uses_existing_names():
     assert set(re.findall(r"\beffect\.(\w+)", text)) <= set(dir(barrier.Effect))
 
 
+def test_guides_declare_the_barrier_where_the_sdk_would_guess():
+    """The SDK guesses for a step that uses the barrier, calls `send`, or passes its response to a compensation."""
+    needs_declaration = re.compile(r"\bbarrier\.|amends\.(django|http)|\.compensate\n.* \| None\)")
+    examples = [code for page in (DOCS / "guides").glob("*.md") for code in blocks(page, "python")]
+    services = [
+        line for code in examples if needs_declaration.search(code) for line in re.findall(r"\bService\(.*", code)
+    ]
+    assert services
+    assert [line for line in services if "barrier" not in line] == []
+
+
 def test_participants_file_example_is_valid(tmp_path):
     text = named_files(DOCS / "guides" / "static-participants.md")["participants.toml"]
     path = tmp_path / "participants.toml"
