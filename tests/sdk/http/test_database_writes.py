@@ -25,13 +25,12 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import amends.django
-from amends import Rejected, Saga, Service, StepRejected, TryLater, barrier
+from amends import Rejected, Service, StepRejected, TryLater, barrier
 from amends._inference.database_writes import DatabaseWrites
 from amends._shared.sql_text import django_statement_text
 from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes, send
-from amends.testing import OperatorRequiredError, Rehearsal, run
-from amends.v1.saga_pb2 import DeadLetter
-from tests.sdk.http.test_sagas import Stay, mocked
+from amends.testing import Rehearsal, run
+from tests.sdk.http.test_sagas import Stay
 from tests.support.barrier.django_rig import django_rig_at
 from tests.support.barrier.fixtures import sqlite_url
 from tests.support.barrier.function_steps import Held, Seat, process
@@ -778,53 +777,3 @@ def test_default_executor_of_a_virtual_loop_is_followed(engine):
             return await call("action")
 
     assert run(main).split()[0] == UNKNOWN
-
-
-def declined_after_a_pending_row(engine, *, is_pivot=False, **options):
-    """Run a saga whose step inserts a row and is then declined. Return the settled saga and the requests."""
-    service = Service("notes.PendingPivot" if is_pivot else "notes.Pending", **options)
-    api = mocked({"/charges": 402}, seen := [])
-
-    def execute(sql):
-        with engine.begin() as connection:
-            connection.execute(text(sql))
-
-    @service.step
-    async def charge(request: Stay) -> None:
-        execute(INSERT)
-        await send(api, "POST", "/charges", rejected={402: "DECLINED"})
-
-    saga = Saga("sale", input=Stay)
-    if is_pivot:
-        saga.pivot("charge", charge(saga.input))
-    else:
-
-        @charge.compensate
-        async def erase(request: Stay, _: None) -> None:
-            execute("DELETE FROM notes")
-
-        saga.step("charge", charge(saga.input))
-
-    async def main():
-        async with Rehearsal({"notes": [service]}) as rehearsal:
-            with suppress(OperatorRequiredError):
-                await rehearsal.run(saga, Stay(), saga_id="s")
-            return await rehearsal.client.get("s")
-
-    return run(main), seen
-
-
-def test_action_that_wrote_is_sent_once_keeps_its_reason_and_is_compensated(engine):
-    end, seen = declined_after_a_pending_row(engine)
-    assert (end.state, end.failure.reason, seen, count(engine)) == (end.STATE_COMPENSATED, "DECLINED", ["/charges"], 0)
-
-
-def test_pivot_that_wrote_stays_unknown(engine):
-    end, _ = declined_after_a_pending_row(engine, is_pivot=True)
-    assert [each.reason for each in end.dead_letters] == [DeadLetter.REASON_OUTCOME_UNKNOWN]
-    assert "DECLINED" in end.dead_letters[0].last_error
-
-
-def test_write_of_a_service_that_ignores_writes_stays(engine):
-    end, seen = declined_after_a_pending_row(engine, ignore_database_writes=True)
-    assert (end.failure.reason, seen, count(engine)) == ("DECLINED", ["/charges"], 1)

@@ -190,7 +190,7 @@ def test_id_inside_a_default_object_is_refused():
         (datetime, now, datetime(2020, 1, 1, tzinfo=UTC)),
         (date, date.today, date.max),
     ],
-    ids=str,
+    ids=["uuid", "none", "text", "prefixed text", "datetime", "date"],
 )
 def test_value_that_the_factory_cannot_have_made_is_kept(hint, factory, value):
     cls = with_factory(hint, factory)
