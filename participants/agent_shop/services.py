@@ -39,7 +39,8 @@ class Email:
 
 
 SERVICES = inventory, payments, shipping, mail = [
-    Service(f"agent_shop.{name}", guarantee=Guarantee.BARRIER) for name in ("Inventory", "Payments", "Shipping", "Mail")
+    Service(f"agent_shop.{name}", barrier=sessions, guarantee=Guarantee.BARRIER)
+    for name in ("Inventory", "Payments", "Shipping", "Mail")
 ]
 
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
-from agent_shop.database import PRICES_CENTS
+from agent_shop.database import PRICES_CENTS, sessions
 from agent_shop.services import Item, Money, Receipt, charge, record, reserve
 from amends import Guarantee, Rejected, Saga, Service
 
@@ -31,7 +31,7 @@ class Email:
     summary: Summary
 
 
-orders = Service("control_flow.Orders", guarantee=Guarantee.BARRIER)
+orders = Service("control_flow.Orders", barrier=sessions, guarantee=Guarantee.BARRIER)
 
 
 @orders.step
@@ -52,7 +52,8 @@ def send_email(email: Email) -> None:
     record("emails", 1)
 
 
-checkout = Saga("checkout", input=Cart, timeout=timedelta(minutes=2))
+# `Item` validates its quantity, so `orders` builds a cart that arrives as JSON.
+checkout = Saga("checkout", input=Cart, built_by=orders, timeout=timedelta(minutes=2))
 checkout.undo_only("order", reject_order(checkout.input))  # The shop saves the order before it starts the saga.
 reservations = checkout.for_each("reserve", checkout.input.items, reserve, concurrency=4)
 total = checkout.read_only("total", add_up(checkout.input))

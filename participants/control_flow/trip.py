@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
+from agent_shop.database import sessions
 from agent_shop.services import Money, Receipt, charge, record
 from amends import Guarantee, Saga, Service, not_
 
@@ -23,7 +24,7 @@ class Decision:
     approved: bool
 
 
-agency = Service("control_flow.Agency", guarantee=Guarantee.BARRIER)
+agency = Service("control_flow.Agency", barrier=sessions, guarantee=Guarantee.BARRIER)
 
 
 @agency.step

@@ -22,8 +22,8 @@ class Cart:
     country: str
 
 
-shop = Service("django_shop.Shop", guarantee=Guarantee.BARRIER)
-payments = Service("django_shop.Payments")
+shop = Service("django_shop.Shop", barrier=amends.django.Database(), guarantee=Guarantee.BARRIER)
+payments = Service("django_shop.Payments", barrier=False, ignore_database_writes=True)
 api = httpx.Client(base_url=settings.PAYMENT_API, trust_env=False)
 
 

@@ -45,7 +45,7 @@ class Decision:
     approved: bool
 
 
-wrapping = Service("shop.wrapping.Wrapping")
+wrapping = Service("shop.wrapping.Wrapping", barrier=False)
 
 
 @wrapping.step

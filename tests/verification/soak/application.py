@@ -32,7 +32,7 @@ def count(step: str, order: Order) -> None:
         runs.write(f"{order.name} {step}\n")
 
 
-theatre = Service("soak.BoxOffice")
+theatre = Service("soak.BoxOffice", barrier=False)
 
 
 @theatre.step
