@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.docs.no_inference import NoInference
 from tests.support.docs.terminal import Terminal
 
 
@@ -13,3 +14,9 @@ def pytest_collectstart(collector):
 def terminal(tmp_path):
     with Terminal(tmp_path) as terminal:
         yield terminal
+
+
+@pytest.fixture
+def no_inference(terminal):
+    """Disable `amends._inference` in every Python process that the terminal starts."""
+    return NoInference(terminal)

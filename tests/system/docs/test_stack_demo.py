@@ -11,8 +11,9 @@ GUIDE = DOCS / "guides" / "django.md"
 
 @pytest.mark.slow
 @pytest.mark.crash
-def test_stack_demo_ends_consistent(terminal):
+def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
     assert terminal.run("python -m django_shop.demo").endswith(blocks(GUIDE, "text")[0])
+    no_inference.check("-m django_shop.demo", "-m django_shop")
 
 
 @pytest.mark.parametrize(

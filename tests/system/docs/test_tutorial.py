@@ -1,4 +1,7 @@
-"""Follows the tutorial as a reader would: saves its files, applies its diffs and runs its commands in order."""
+"""Follows the tutorial as a reader would: saves its files, applies its diffs and runs its commands in order.
+
+The programs declare what amends must know, so they run with `amends._inference` disabled.
+"""
 
 import os
 import re
@@ -29,36 +32,42 @@ def run(terminal, command, shown):
             job.wait_until(lambda: log.exists() and b"listening on " in log.read_bytes(), "the coordinator")
         else:
             job.wait_until(terminal.instances, "a registered participant")
-        return
+        return job
     status = -signal.SIGKILL if shown.endswith("Killed\n") else int(" is wrong" in shown)
     printed = terminal.run(command, status=status)
     assert matches(shown.removesuffix("Killed\n"), printed), f"$ {command}\n{printed}"  # A shell prints "Killed".
+    return None
 
 
 def follow(terminal, page, skip=()):
+    """Return the jobs that the page leaves running."""
+    jobs = []
     for name, language, text in BLOCK.findall(page.read_text("utf-8")):
         if language == "diff":
             apply_diff(terminal.folder / name, text)
         elif name:
             terminal.write(name, text)
         elif language == "console":
-            for part in re.split(r"^\$ ", text, flags=re.MULTILINE)[1:]:
-                if not part.startswith(skip):
-                    run(terminal, *part.split("\n", 1))
+            parts = re.split(r"^\$ ", text, flags=re.MULTILINE)[1:]
+            jobs += [run(terminal, *part.split("\n", 1)) for part in parts if not part.startswith(skip)]
+    return list(filter(None, jobs))
 
 
 @pytest.mark.timeout(300)
-def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(terminal):
+def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(terminal, no_inference):
     for name in ("first-saga", "crash-recovery", "database", "fault-matrix"):
         follow(terminal, DOCS / "tutorial" / f"{name}.md")
+    no_inference.check("box_office.py", "-m amends.testing")
 
 
 @pytest.mark.timeout(300)
-def test_separate_coordinator_releases_the_declined_ticket_and_exports_traces(terminal):
+def test_separate_coordinator_releases_the_declined_ticket_and_exports_traces(terminal, no_inference):
     """S4, S9: the declined ticket is released, so the second buyer gets the seat."""
     terminal.environment["PATH"] += f"{os.pathsep}{CHECKOUT / '.tools' / 'bin'}"
     terminal.environment["OTEL_BSP_SCHEDULE_DELAY"] = "100"
     has_grpcurl = shutil.which("grpcurl", path=terminal.environment["PATH"])
-    follow(terminal, TUTORIAL, skip=() if has_grpcurl else ("grpcurl",))
+    for job in reversed(follow(terminal, TUTORIAL, skip=() if has_grpcurl else ("grpcurl",))):
+        job.stop()
+    no_inference.check("amends dev", "theatre.py", "buy.py")
     if not has_grpcurl:
         pytest.skip("all but the grpcurl commands passed; run `make grpcurl` for those")
