@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -80,7 +79,7 @@ class BlockingServer:
         """Serve one call."""
         if self.is_starved:
             self.is_starved = False
-            await asyncio.to_thread(threading.Event().wait, 1.1 * SLOW_PING_S)  # The delay is what is tested.
+            await pause(1.1 * SLOW_PING_S)
             await context.abort(grpc.StatusCode.UNAVAILABLE, "full", ((headers.EXECUTED, "no"), (headers.FULL, "rate")))
         metadata = {key: value for key, value in context.invocation_metadata() or ()}  # noqa: C416 - `dict` would take it for a mapping
         self.begun.append(str(metadata["amends-saga-id"]))

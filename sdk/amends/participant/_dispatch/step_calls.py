@@ -135,11 +135,10 @@ class StepCalls:
         except MalformedStepError as error:
             log.warning("a call of %s was refused: %s", call.method.name, error)
             return wire.status(grpc.StatusCode.UNIMPLEMENTED, str(error))
-        except StillRunningError as error:  # The coordinator reports its retries, and `_warn_of_timeout` the cause.
-            log.debug("a call of %s timed out while it waited: %s", call.method.name, error)
-            return wire.aborted(str(error))
         except KeyInUseError as error:
-            log.warning("a call of %s was refused: %s", call.method.name, error)
+            # Of a slow handler, the coordinator reports the retries and `_warn_of_timeout` the cause.
+            level = logging.DEBUG if isinstance(error, StillRunningError) else logging.WARNING
+            log.log(level, "a call of %s was refused: %s", call.method.name, error)
             return wire.aborted(str(error))
         finally:
             self._in_flight.end()
