@@ -59,6 +59,7 @@ BUSY_LIMIT_S = 300.0
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 _SMALL_REQUEST = ((headers.SMALL_REQUEST, "1"),)
 _NODE_FAILURES = ("NO_COORDINATOR", "NO_ANSWER", "STOPPING", "LEDGER_UNAVAILABLE")
+_NOTHING_STORED = ("NO_COORDINATOR", "OVERLOADED", "JWKS_UNAVAILABLE", "BUILDER_UNAVAILABLE")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -279,7 +280,7 @@ class Transport:
                 return await (django_pools.wait(attempt, doing) if waits else attempt())
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(self.notices, self.spare_count)
-                maybe_started |= error.reason not in {"NO_COORDINATOR", "OVERLOADED", "JWKS_UNAVAILABLE"}
+                maybe_started |= error.reason not in _NOTHING_STORED
                 limit_s = math.inf if waits and maybe_started else self._retry_limit_s(error)
                 if not await outage.back_off(error, limit_s=limit_s, deadline_s=deadline_s):
                     raise
@@ -401,6 +402,7 @@ _ERROR_TYPES: dict[str, type[CoordinatorError]] = {
     "PERMISSION_DENIED": errors.PermissionDeniedError,
     "OVERLOADED": errors.OverloadedError,
     "JWKS_UNAVAILABLE": CoordinatorUnavailableError,
+    "BUILDER_UNAVAILABLE": CoordinatorUnavailableError,
     "SAGA_BUSY": CoordinatorUnavailableError,
     "STOPPING": CoordinatorUnavailableError,
     "NO_COORDINATOR": CoordinatorUnavailableError,

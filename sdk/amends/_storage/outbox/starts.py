@@ -91,7 +91,8 @@ class Router:
             else:
                 await asyncio.to_thread(self._client.start_stored, start, self._timeout)
         except CoordinatorUnavailableError as error:
-            # Pausing the whole relay would also delay a healthy broker's events.
-            raise (PublisherUnavailableError if self._broker is None else PublishError)(str(error)) from error
+            # Pausing the whole relay would also delay a healthy broker's events, or the starts of other sagas.
+            affects_all = self._broker is None and error.reason != "BUILDER_UNAVAILABLE"
+            raise (PublisherUnavailableError if affects_all else PublishError)(str(error)) from error
         finally:
             context.detach(token)

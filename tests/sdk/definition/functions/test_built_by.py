@@ -24,6 +24,7 @@ from sqlalchemy.orm import sessionmaker
 from amends import (
     Compensated,
     CompensationFailurePolicy,
+    CoordinatorUnavailableError,
     DefinitionError,
     Rejected,
     Saga,
@@ -34,12 +35,17 @@ from amends import (
     not_,
     not_none,
 )
+from amends._client.start_requests import StoredStart, start_request
 from amends._definition.payloads import message_class
 from amends._operator.errors import CommandError
 from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload
+from amends._storage.outbox.starts import CONTENT_TYPE, Router
+from amends.outbox import PublishError, PublisherUnavailableError
 from amends.testing import FaultMatrix, Rehearsal, run
 from amends.v1 import saga_definition_pb2
+from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest, SignalSagaRequest, StartSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.definitions.errors import InvalidDefinitionError
@@ -387,6 +393,41 @@ async def test_python_payloads_do_not_need_the_builder(shop):
         await rehearsal.client.signal("s", reply, Note("hello"))
         await rehearsal.settled("s")
     assert shop.seen == [Note("hello")]
+
+
+@rehearsed
+async def test_client_retries_a_start_and_a_signal_until_the_builder_is_back(shop):
+    async def once_released(call):
+        hold = {"scope": Hold.SCOPE_PARTICIPANT, "target": "shop", "reason": "deployment", "claimed_actor": "test"}
+        await operator.PlaceHold(PlaceHoldRequest(**hold))
+        task = asyncio.create_task(call)
+        await asyncio.sleep(5)
+        assert not task.done()
+        await operator.ReleaseHold(ReleaseHoldRequest(**hold))
+        await task
+
+    async with shop.running(saga := offer(shop)) as rehearsal:
+        client, operator = rehearsal.client, OperatorServiceStub(rehearsal.channel)
+        await once_released(client.start(saga.name, Note(""), saga_id="s"))
+        await once_released(client.signal("s", "reply", message_class(Reply)(accepted={"amount": 5000})))
+        await rehearsal.settled("s")
+    assert [each.amount for each in shop.seen] == [100]
+
+
+@rehearsed
+async def test_missing_builder_ends_a_run_and_does_not_pause_the_outbox(shop, monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", timedelta(seconds=10))
+    note = shop.step("note", Note)
+    saga = Saga("unbuilt", input=Note, built_by=Service(f"{shop.service.name}Builder"))
+    saga.step("note", note(saga.input))
+    stored = StoredStart.encode(saga.name, start_request(saga.name, Note(""), "s", None, None))
+    async with shop.running(saga) as rehearsal:
+        with pytest.raises(CoordinatorUnavailableError, match="did not build the Note"):
+            await rehearsal.client.run(saga, saga.input_type(text=""))
+        router = Router(None, rehearsal.client, timedelta(seconds=5))
+        with pytest.raises(PublishError, match="did not build the Note") as raised:
+            await router.publish(SimpleNamespace(content_type=CONTENT_TYPE, payload=stored, headers={}))
+    assert not isinstance(raised.value, PublisherUnavailableError)
 
 
 @dataclass
