@@ -29,3 +29,10 @@ def test_fan_out_needs_the_grant_of_its_compensation():
     require_plan(initiator("shop.Stock", "shop.Payments"), plan)
     with pytest.raises(PermissionDeniedError, match="Payments"):
         require_plan(initiator("shop.Stock"), plan)
+
+
+def test_service_that_builds_json_payloads_needs_a_grant():
+    plan = Plan(name="order", version="1", steps=(), timeout_us=1, built_by="shop.Payments")
+    require_plan(initiator("shop.Payments"), plan)
+    with pytest.raises(PermissionDeniedError, match="Payments"):
+        require_plan(initiator("shop.Stock"), plan)

@@ -97,6 +97,8 @@ async def test_waiting_inside_a_django_transaction_on_sqlite(url, tmp_path):
 async def test_step_without_its_service_and_second_embed(url, tmp_path):
     elsewhere = Saga("elsewhere", input=Order)
     elsewhere.pivot("pay", pay(elsewhere.input), participant="bank")
+    built = Saga("built", input=Order, built_by=amends.Service("embedded.Builder"))
+    built.pivot("pay", pay(built.input))
     async with amends.embedded(url, services=SERVICES) as client:
         with pytest.raises(InvalidDefinitionError, match=r"embedded\.Mail: add it to services="):
             await client.start(announce, Order(), saga_id="refused")
@@ -107,6 +109,8 @@ async def test_step_without_its_service_and_second_embed(url, tmp_path):
                 await saga.call("notify", notify, Order(), read_only=True)
         with pytest.raises(InvalidDefinitionError, match='name="bank"'):
             await client.start(elsewhere, Order())
+        with pytest.raises(InvalidDefinitionError, match=r"embedded\.Builder: add it to services="):
+            await client.start(built, Order())
         (tmp_path / "link").symlink_to(tmp_path)
         with pytest.raises(EmbeddedError, match="already embeds"):
             await start(f"sqlite:///{tmp_path}/link/sagas.db")
