@@ -177,6 +177,11 @@ def _reject_without_undo(draft, step, action, answer, **_):
     return settle.give_up_action(draft, step, draft.put(action, unsettled=False), answer)
 
 
+def _always_replayed(*arguments, terms=barrier.barrier_terms, **options):
+    return terms(*arguments, **options)._replace(may_replay=True)
+
+
+REPLAYED = replace(CALM, shape="C", guarantee=KEY, lookup=False, replays=True)
 STOPPED = Scenario(
     shape="P-R-R", lookup=False, operator=True, terminate=True, crashes=False, aborts=False, timeouts=False
 )
@@ -185,6 +190,10 @@ OUTAGE = replace(CALM, lookup=False, outages=True, aborts=False)
 RESTORED = replace(OUTAGE, outages=False, restores=True)
 PLANTED = (
     (barrier, "mark_barrier_missing", lambda _, intent: intent, Scenario(shape="P", rolls=True), "S6"),
+    (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, guarantee=NONE), "S2"),
+    (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, at_most_once=True), "S2"),
+    (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, window=True), "S2"),
+    (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, declines=True), "S4"),
     (restore, "with_doubt", lambda saga: saga, replace(RESTORED, shape="C", aborts=True), "S3"),
     (restore, "with_doubt", _doubt_if_running, replace(RESTORED, shape="U-O", operator=True), "S4"),
     (

@@ -120,7 +120,7 @@ class Explorer:
     def _next(self, state: State) -> Iterator[tuple[str, State]]:
         graph, number = self.graph, state[0]
         facts = graph.facts[number]
-        if graph.scenario.declines or graph.scenario.redeploys or graph.scenario.rolls:
+        if graph.scenario.declines or graph.scenario.redeploys or graph.scenario.rolls or graph.scenario.replays:
             state = self._with_terms(state)
         for change in self._changes:
             yield from change(state)

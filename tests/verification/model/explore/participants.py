@@ -62,6 +62,7 @@ class Truth(NamedTuple):
 
     `standing` counts uncompensated effects. `actions`, `undos` and `asks` count the copies still in the network.
     `terms` are those of the latest compensation. `old_instance` is live and lacks the barrier that its methods declare.
+    `replayed` says that a compensation has run the action.
     """
 
     memory: Memory = Memory.NOTHING
@@ -74,6 +75,7 @@ class Truth(NamedTuple):
     terms: BarrierTerms = NO_TERMS
     barrier_added: bool = False
     old_instance: bool = False
+    replayed: bool = False
 
 
 class Participant:
@@ -223,7 +225,21 @@ class Participant:
         if direction is Direction.LOOKUP and self.scenario.unannounced:  # it still reads the service's own data
             yield from self._at_old_instance(truth, direction)
             return
+        if direction is Direction.COMPENSATION and self.scenario.replays and truth.terms.may_replay:
+            yield from self._after_replay(truth)
         yield from (self._partly_done if truth.memory is Memory.PARTLY_DONE else self._guaranteed)(truth, direction)
+
+    def _after_replay(self, truth: Truth) -> Iterator[tuple[AttemptResult, Truth]]:
+        """The action runs in full at an instance without a barrier. The process may die before it compensates."""
+        if truth.old_instance:
+            handle = self._at_old_instance
+        elif truth.barrier_added or self.step.guarantee is Guarantee.BARRIER:
+            return
+        else:
+            handle = self._guaranteed
+        for _, after in handle(truth._replace(replayed=True), Direction.ACTION):
+            yield UNKNOWN, after
+            yield from handle(after, Direction.COMPENSATION)
 
     def _guaranteed(self, truth: Truth, direction: Direction) -> Iterator[tuple[AttemptResult, Truth]]:
         if self.scenario.midway and direction is Direction.ACTION and truth.memory is Memory.NOTHING:

@@ -235,6 +235,22 @@ def _midway() -> list[Scenario]:
     return found
 
 
+def _replays() -> list[Scenario]:
+    """Compensations that call their action first, and each option that must forbid it."""
+    key = replace(PLAIN, shape="C", guarantee=Guarantee.KEY, lookup=False, replays=True, timeouts=False)
+    return [
+        replace(key, rounds=2, copies=True),
+        replace(key, operator=True, crashes=False),
+        replace(key, lookup=True, settle=True),
+        replace(key, redeploys=True),
+        replace(key, guarantee=Guarantee.BARRIER, rolls=True),
+        replace(key, guarantee=Guarantee.NONE),
+        replace(key, at_most_once=True),
+        replace(key, window=True),
+        replace(key, declines=True),
+    ]
+
+
 def _restores() -> list[Scenario]:
     """Every pair of a backup and a later state. Their number is the square of the usual one, so the sagas are small."""
     calm = replace(PLAIN, lookup=False, restores=True, crashes=False, timeouts=False, aborts=False)
@@ -257,7 +273,7 @@ def _restores() -> list[Scenario]:
 
 
 TIMERS = tuple(_timers())
-FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway())
+FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 
 

@@ -80,6 +80,7 @@ class Scenario:
         clock_faults: The coordinator pauses during a call, or restarts with an earlier clock.
         declines: Participants may also refuse in an OK response that matches `rejected_if`.
         midway: Participants may refuse an action after part of its work, and ask for no retry.
+        replays: A compensation with `may_replay` may first call its action. Only a barrier keeps that from running.
         released: Barriers are those of the releases, which ignore `BarrierTerms` and refuse a conditional compensation.
         redeploys: A deployment gives a KEY participant a barrier, or moves a barrier to an empty database.
         unannounced: The added barrier is not declared, so the core sees only that the instance is new.
@@ -121,6 +122,7 @@ class Scenario:
     clock_faults: bool = False
     declines: bool = False
     midway: bool = False
+    replays: bool = False
     released: bool = False
     redeploys: bool = False
     unannounced: bool = False

@@ -20,6 +20,8 @@ def contradictions(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Itera
     """Yield each claim of the saga's state that the participants contradict."""
     if graph.scenario.restores and facts.unproven:
         return  # anything may have happened after the backup
+    if graph.scenario.replays:
+        yield from _replayed(graph, truths)
     if facts.state is SagaState.COMMITTED:
         yield from _committed(graph, facts, truths)
     elif facts.state in UNDOING:
@@ -28,6 +30,15 @@ def contradictions(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Itera
             yield from _compensated(graph, facts, truths)
             if any(truth.effects > 1 for truth in truths[len(graph.plan.steps) :]) and not facts.unproven:
                 yield "S4: compensated, and an `on_compensated` step happened more than once"
+
+
+def _replayed(graph: Graph, truths: Sequence[Truth]) -> Iterator[str]:
+    """A compensation runs its action only if that is harmless, and takes no rejection for the work to undo."""
+    for step, truth in zip(graph.steps, truths, strict=True):
+        if truth.replayed and (step.at_most_once or truth.effects > 1):
+            yield f"S2: the compensation of {step.name} repeated its action"
+        elif truth.replayed and graph.scenario.declines:
+            yield f"S4: the compensation of {step.name} replayed an action whose response may be a rejection"
 
 
 def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
