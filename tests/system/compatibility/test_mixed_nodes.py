@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import dataclass
 from datetime import timedelta
 
+import httpx
 import pytest
 
 from amends import (
@@ -18,6 +19,7 @@ from amends import (
     Service,
     current_step,
 )
+from amends.http import send
 from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.ledger.factory import upgrade
@@ -25,6 +27,7 @@ from tests.support.ledger.servers import ask
 from tests.support.release import python_path
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.processes import coordinator
+from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
@@ -165,3 +168,44 @@ async def test_older_node_neither_starts_signals_nor_runs_a_built_saga(later_rel
     async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
         assert isinstance(await new.client.handle(saga, "s").wait(BOUND), Compensated)
         assert not (await new.client.get("s")).dead_letters
+
+
+async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(third_release, tmp_path):
+    """S4, S6: it ignores `amends-retry: no`, and must not take the reason beside it for a rejection."""
+    api = httpx.MockTransport(lambda request: httpx.Response(402 if request.url.path == "/charges" else 200))
+    shop, calls = Service("test.Midway", barrier=False, ignore_database_writes=True), []
+
+    @shop.step
+    async def charge(_: Payment) -> None:
+        calls.append((current_step().saga_id, "charge"))
+        async with httpx.AsyncClient(transport=api, base_url="http://127.0.0.1") as client:
+            await send(client, "POST", "/orders", name="order")
+            await send(client, "POST", "/charges", name="charge", rejected={402: "DECLINED"})
+
+    @charge.compensate
+    async def cancel(_: Payment, __: None) -> None:
+        calls.append((current_step().saga_id, "cancel"))
+
+    step, pivot, twice = Saga("step", input=Payment), Saga("pivot", input=Payment), Retry(maximum_attempts=2)
+    step.step("charge", charge(step.input), retry=twice)
+    pivot.pivot("charge", charge(pivot.input), retry=twice)
+    old = coordinator(tmp_path, PYTHONPATH=python_path(third_release))
+    await old.start()
+    try:
+        server = ParticipantServer("shop", coordinator=old.address)
+        server.add(shop)
+        async with server, SagaClient(old.address) as client:
+            await server.announced()
+            undone, _ = [await client.start(saga, Payment(), saga_id=saga.name) for saga in (step, pivot)]
+            end = await undone.wait(BOUND)
+            async with asyncio.timeout(BOUND.total_seconds()):
+                while not (parked := await client.get("pivot")).dead_letters:
+                    await pause()
+    finally:
+        await old.kill()
+    assert isinstance(end, Compensated)
+    assert (end.reason, end.unproven) == ("OUTCOME_UNKNOWN", True)
+    assert [call for saga_id, call in calls if saga_id == "step"] == ["charge", "charge", "cancel"]
+    (letter,) = parked.dead_letters
+    assert (parked.state, letter.reason) == (parked.STATE_RUNNING, letter.REASON_OUTCOME_UNKNOWN)
+    assert "DECLINED" in letter.last_error
