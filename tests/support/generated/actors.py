@@ -47,6 +47,7 @@ class Host:
         now: The clock of those databases.
         quiet_s: The time after which no earlier request can still reach a participant.
         blocking: A client for the sagas that use `SyncSagaClient`.
+        declares: Effects pass `ignore_database_writes`.
         purges: Retention purges an ended saga within the run.
         restore: The task that restores the ledger and releases its hold, if any.
         loses_writes: That restore loses writes.
@@ -54,7 +55,7 @@ class Host:
         client_kills: The functions that kill the clients of client-driven sagas before such a restore.
     """
 
-    blocking, purges, restore, loses_writes = None, False, None, False
+    blocking, declares, purges, restore, loses_writes = None, False, False, None, False
 
     def __init__(self, *, client, connect, operator, databases, now, quiet_s):
         self.client, self.connect, self.operator = client, connect, operator

@@ -52,6 +52,10 @@ LOST_WRITES_EVERY = 20
 
 def draw_scenario(seed):
     dice = Dice(seed)
+    return replace(_draw_sagas_and_faults(dice, seed), declares=dice.chance(0.5))
+
+
+def _draw_sagas_and_faults(dice, seed):
     if seed % CROWD_EVERY == CROWD_EVERY - 1:
         return dice.crowd(seed)
     if seed % LOST_WRITES_EVERY == LOST_WRITES_EVERY // 2:

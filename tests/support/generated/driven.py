@@ -7,7 +7,7 @@ from contextlib import nullcontext, suppress
 from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, StepRejected
 from tests.support.generated import options
 from tests.support.generated.options import given, seconds
-from tests.support.generated.participants import Undo, Work
+from tests.support.generated.participants import Undo, Work, send_refused_request
 from tests.support.generated.services import methods_of, payload_of
 
 PATIENCE_S = 0.03
@@ -174,6 +174,7 @@ class Program:
         script, release = options.script_of(self._saga, step), methods_of(step).release
         undo = options.undo_call(step, script, saga, None) if step.undo == "by_key" else release
         chosen = given(timeout=seconds(step.timeout_s), participant=options.participant_of(step))
+        chosen |= given(ignore_database_writes=self._host.declares)
         async with saga.effect(step.name, compensation=undo, **chosen, **options.compensation_options(step)) as effect:
             if effect.recorded is None:
                 ticket = await self._post(step, effect, script.behavior_at(self._number + 1))
@@ -188,7 +189,9 @@ class Program:
         with database.account(saga_id, step.name) as account:
             account.add("seen", detail="block")
         await asyncio.sleep(0.02)
-        if behavior == "reject":
+        if behavior == "reject" and self._host.declares:
+            await send_refused_request(effect=effect)
+        elif behavior == "reject":
             effect.reject("429 Too Many Requests")
         _ = effect.remaining
         with database.account(saga_id, step.name) as account:

@@ -12,14 +12,17 @@ from inspect import Parameter, Signature
 from types import SimpleNamespace
 
 import grpc
+import httpx
 from sqlalchemy import StaticPool, create_engine, event
 from sqlalchemy.orm import sessionmaker
 
 from amends import Guarantee, Rejected, Service, TryLater, WiringFault, barrier, current_step
+from amends.http import send
 from tests.support.generated.evidence import Row, live_tickets
 from tests.support.generated.scenario import EXACT_GUARDS, UNGUARDED
 
 TENANT_HEADER = "x-tenant"
+_REFUSING_API = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(402)))
 
 
 @dataclass
@@ -302,6 +305,11 @@ def _refuse(behavior, *, sealed=False):
         raise TryLater("as scripted", retry_after=timedelta(milliseconds=300))
 
 
+async def send_refused_request(**options):
+    """The caller has recorded its call in a database, so this is a rejection only with `ignore_database_writes`."""
+    await send(_REFUSING_API, "POST", "http://127.0.0.1", rejected={402: "SCRIPTED"}, **options)
+
+
 SERVICE_OPTIONS = {
     "barrier": {"guarantee": Guarantee.BARRIER},
     "rolling": {"guarantee": Guarantee.BARRIER},
@@ -311,14 +319,30 @@ SERVICE_OPTIONS = {
 """The other services declare nothing, so their steps state the guarantee."""
 
 
-def service_of(database, guard):
-    """Return one service, and its steps by name. The barrier's handlers are sync, and the others are async."""
-    service = Service(f"generated.{guard.title()}", **SERVICE_OPTIONS.get(guard, {}))
+def _declarations(database, guard):
+    """A service whose barrier comes with a deployment cannot name it, because all its versions share one `Service`."""
+    if guard in ("barrier", "provider"):
+        return {"barrier": database.sessions}
+    return {"ignore_database_writes": True} | ({"barrier": False} if guard in ("key", "none") else {})
+
+
+def service_of(database, guard, *, declares=False):
+    """Return one service, and its steps by name. The barrier's handlers are sync, and the others are async.
+
+    Without a database, the service can only be used in definitions, and `declares` must be false.
+    """
+    options = SERVICE_OPTIONS.get(guard, {}) | (_declarations(database, guard) if declares else {})
+    service = Service(f"generated.{guard.title()}", **options)
     handlers = Handlers(database, guard)
 
     def function(name, body, *parameters, returns):
         async def run_async(*arguments):
-            return body(*arguments)
+            try:
+                return body(*arguments)
+            except Rejected as refusal:
+                if declares and refusal.reason == "SCRIPTED" and body == handlers.do:
+                    await send_refused_request()
+                raise
 
         def run_sync(*arguments):
             return body(*arguments)

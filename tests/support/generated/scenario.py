@@ -235,13 +235,19 @@ class Incident:
 
 @dataclass(frozen=True)
 class Scenario:
-    """Everything that one seed runs. `capacity` limits the sagas in memory, by size in odd seeds and else by count."""
+    """Everything that one seed runs.
+
+    Attributes:
+        capacity: Limits the sagas in memory, by size in odd seeds and else by count.
+        declares: Services and effects pass `barrier=` and `ignore_database_writes=`. Otherwise the SDK infers them.
+    """
 
     seed: int
     sagas: tuple[Saga, ...] = ()
     incidents: tuple[Incident, ...] = ()
     capacity: int | None = None
     retention_s: float | None = None
+    declares: bool = False
 
 
 def ancestors(steps, step):

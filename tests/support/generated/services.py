@@ -25,9 +25,10 @@ def payload_of(step, value):
     return protobuf.to_protobuf(value) if is_protobuf(step) else value
 
 
-def services_of(database):
+def services_of(database, *, declares=False):
     guards = PARTICIPANTS[database.participant]
-    functions = [] if database.participant == STATIC else [service_of(database, guard).service for guard in guards]
+    function_guards = () if database.participant == STATIC else guards
+    functions = [service_of(database, guard, declares=declares).service for guard in function_guards]
     return functions + [protobuf.servicer_of(database, guard) for guard in guards if guard in PROTOBUF_GUARDS]
 
 

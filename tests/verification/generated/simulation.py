@@ -45,15 +45,15 @@ def simulate(scenario, *, trace=False):
 
 
 @cache
-def _participants():
-    """Return the databases and services. All scenarios of a process share them, because they are slow to build."""
+def _participants(*, declares):
+    """Return the databases and services. The scenarios of a process share them, because they are slow to build."""
     databases = {name: Database(name, now=None) for name in PARTICIPANTS}
-    return databases, {name: services_of(database) for name, database in databases.items()}
+    return databases, {name: services_of(database, declares=declares) for name, database in databases.items()}
 
 
 class Simulation:
     def __init__(self, scenario):
-        self._databases, services = _participants()
+        self._databases, services = _participants(declares=scenario.declares)
         self._scenario, self._network = scenario, Network(scenario, self._databases)
         self._now = asyncio.get_running_loop().time
         for database in self._databases.values():
@@ -157,4 +157,5 @@ class Simulation:
         )
         lead_s = sum(each.amount_s for each in self._scenario.incidents if each.kind.startswith("clock"))
         host.purges = self._scenario.retention_s is not None and lead_s < BOUND_S / 3  # retention catches up slowly
+        host.declares = self._scenario.declares
         return host

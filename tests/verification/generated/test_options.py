@@ -40,6 +40,7 @@ COMMANDS = [method for method in OPERATOR.methods if not method.name.startswith(
 EXEMPT = {
     "they only read": (
         *("Saga.definition", "Saga.fingerprint", "Saga.steps", "Saga.steps_once_compensated", "Service.proto_files"),
+        *("Service.descriptor", "Service.descriptors"),
         *(
             "Step.action",
             "Step.has_action",
@@ -69,6 +70,9 @@ EXEMPT = {
         *(f"SagaClient.{each}(timeout)" for each in ("run", "open", "attach")),
     ),
     "they concern JSON payloads, which the differential test draws": ("Saga.__init__(built_by)", "Service.builds"),
+    "it reads the value of `barrier` from an instance, which tests/sdk/definition/functions/test_methods.py covers": (
+        "Service.__init__(barrier_attribute)",
+    ),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
 }
@@ -128,7 +132,7 @@ def labels_of(label, arguments):
     yield label
     for name, value in arguments.items():
         yield f"{label}({name})"
-        if isinstance(value, str):
+        if isinstance(value, str) or value is False:
             yield f"{label}({name}={value})"
         elif isinstance(value, Enum):
             yield f"{type(value).__name__}.{value.name}"
@@ -193,7 +197,7 @@ def required_options():
 def test_generator_uses_every_public_option(used):
     required, seen = required_options(), Counter()
     for guard in services.FUNCTION_GUARDS:
-        participants.service_of(None, guard)
+        participants.service_of(participants.Database("left", now=None), guard, declares=True)
     for scenario in map(draw_scenario, range(3_000)):
         if required <= used:
             break

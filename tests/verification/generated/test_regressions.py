@@ -2,6 +2,7 @@
 
 import pytest
 
+from amends.participant._dispatch import declared_barriers
 from amends_coordinator.core import decide, guards, restore
 from amends_coordinator.engine.execution import requests
 from tests.support.generated.scenario import NEVER, CallFault, Command, Incident, Run, Saga, Scenario, Step
@@ -104,3 +105,14 @@ def test_scenario_fails_only_without_its_rule(name, monkeypatch):
     assert simulate(scenario).violations == []
     monkeypatch.setattr(module, name, lambda *_: False)
     assert rule in {each.rule for each in simulate(scenario).violations}
+
+
+@pytest.mark.slow
+def test_compensation_gets_the_lost_response_from_a_declared_barrier(monkeypatch):
+    """S4: few seeds lose the only reply of a step that has a declared compensation and no lookup."""
+    found, completed = [], declared_barriers.completed
+    monkeypatch.setattr(declared_barriers, "completed", lambda *given: found.append(given) or completed(*given))
+    steps = [Step("a", guard=guard, retry="one_attempt", faults=RESET) for guard in ("barrier", "provider")]
+    sagas = tuple(Saga(step.guard, (step,)) for step in steps)
+    assert simulate(Scenario(0, sagas, declares=True)).violations == []
+    assert len(found) == 2
