@@ -28,10 +28,12 @@ MAX_DOUBLINGS = 10
 FREE_CALLS, RAMP_CALLS = 96, 32
 SLOW_PING_S = 0.4
 """A slower ping halves the calls in flight, because an event loop at either end is losing their time."""
+STARVED_PING_S = 1.0
+"""A slower ping shows that the instance is short of CPU. It is the only sign if the instance turns no call away."""
 RAMP_MEMORY_S = 1.0
 """Room that is unused after this long is given up, so that the next burst is spread too."""
 STARVED_CALLS, STARVED_MEMORY_S = 4, 60.0
-"""For this long after an instance was slow to turn a call away, this count replaces `FREE_CALLS` and `RAMP_CALLS`. A
+"""For this long after a sign that an instance is short of CPU, this count replaces `FREE_CALLS` and `RAMP_CALLS`. A
 process with a tenth of a core cannot read and answer `FREE_CALLS` within their timeout."""
 
 
@@ -75,7 +77,10 @@ class Ramp:
         now = asyncio.get_running_loop().time
         sent_s = now()
         await self._ping()
-        self._ceiling = ceiling if now() - sent_s < SLOW_PING_S else self._ceiling // 2
+        round_trip_s = now() - sent_s
+        self._ceiling = ceiling if round_trip_s < SLOW_PING_S else self._ceiling // 2
+        if round_trip_s >= STARVED_PING_S:
+            self._starved_until_s = now() + STARVED_MEMORY_S
         self.pinging = None
         on_growth()
 

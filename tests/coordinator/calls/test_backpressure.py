@@ -11,6 +11,7 @@ from amends_coordinator.calls.backpressure import (
     SLOW_PING_S,
     STARVED_CALLS,
     STARVED_MEMORY_S,
+    STARVED_PING_S,
     Backpressure,
     Ramp,
 )
@@ -76,6 +77,16 @@ def test_instance_that_is_slow_to_turn_a_call_away_gets_few_calls_for_a_while(ro
         assert await calls_per_ping(ramp, 3) == [free] * 3
         await asyncio.sleep(STARVED_MEMORY_S)
         assert await calls_per_ping(ramp, 1) == [FREE_CALLS]
+
+    run(main)
+
+
+def test_very_slow_ping_slows_calls_that_are_never_turned_away():
+    """An async step without limits has no other sign of a starved participant."""
+
+    async def main():
+        ramp = Ramp(lambda: asyncio.sleep(1.1 * STARVED_PING_S))
+        assert [await calls_per_ping(ramp, 1) for _ in range(2)] == [[FREE_CALLS], [STARVED_CALLS]]
 
     run(main)
 
