@@ -7,6 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from weakref import WeakSet
 
@@ -35,7 +36,8 @@ class Shop:
     """An application with one saga for each of its steps."""
 
     def __init__(self, alias):
-        self.alias, self.service, self.runs = alias, Service("pool.Shop"), Counter()
+        self.alias, self.runs = alias, Counter()
+        self.service = Service("pool.Shop", timeout=timedelta(seconds=20))  # a loaded machine must cause no retry
         self.client = self.sync = None
         self._everyone = threading.Barrier(POOL_SIZE, timeout=BOUND_S)
 

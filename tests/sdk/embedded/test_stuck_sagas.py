@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 import amends
 from amends.cli.app import app
-from tests.sdk.embedded.shop import BOUND, QUICK, SERVICES, Order, buy, hung_process
+from tests.sdk.embedded.shop import BOUND, QUICK, SERVICES, Order, hung_process, pay, reserve
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -55,15 +55,24 @@ async def test_client_driven_saga_names_its_dead_letter(url, caplog):
     def ship(order: Order) -> None:
         raise KeyError(order.card)
 
+    async def commit():
+        async with client.open(saga_id="one", resume=True, wait_timeout=timedelta(milliseconds=10)) as saga:
+            await saga.commit(pivot=saga.defer("ship", ship(Order()), retry=amends.Retry(maximum_attempts=1)))
+
     async with amends.embedded(url, services=[service]) as client:
+        with pytest.raises(amends.WaitTimeoutError):
+            await commit()
+        await eventually(lambda: warnings(caplog, "amends.coordinator"), what="the dead letter")
         with pytest.raises(amends.WaitTimeoutError, match="dead letter one/ship/action/1"):
-            async with client.open(saga_id="one", wait_timeout=timedelta(seconds=2)) as saga:
-                await saga.commit(pivot=saga.defer("ship", ship(Order()), retry=amends.Retry(maximum_attempts=1)))
+            await commit()
     assert len(warnings(caplog, "amends.client")) == 1
 
 
 async def test_saga_with_any_damaged_column_ends_or_is_announced_after_a_crash(url, tmp_path, caplog):
     """L1: each saga has a call in flight, and text in one column."""
+    buy = amends.Saga("buy", input=Order)
+    buy.step("reserve", reserve(buy.input))
+    buy.pivot("pay", pay(buy.input), timeout=BOUND)  # A retry would end the saga before the crash.
     with closing(sqlite3.connect(tmp_path / "crashed.db", isolation_level=None)) as crashed:
         async with amends.embedded(url, services=SERVICES, settings={"stop_grace_s": 0.1}) as client:
             with closing(sqlite3.connect(tmp_path / "sagas.db")) as live:

@@ -14,8 +14,9 @@ import pytest
 import amends
 from amends import Committed, Compensated, ParticipantServer, Rejected, Saga, Service, SyncSagaClient, current_step
 from amends.errors import DefinitionError, UnsupportedRuntimeError
+from amends.v1 import saga_pb2
 from tests.support.scenarios.coordinator import in_process_coordinator, ledger_file
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, pause
 
 BOUND_S = 60
 NUMBERS = count()
@@ -26,8 +27,9 @@ class Job:
     number: int
 
 
-def new_service(**options):
-    return Service(f"busy.Desk{next(NUMBERS)}", **options)
+def new_service(timeout_s=30, **options):
+    """The long timeout keeps a loaded machine from causing retries."""
+    return Service(f"busy.Desk{next(NUMBERS)}", timeout=timedelta(seconds=timeout_s), **options)
 
 
 def saga_of(*steps, pivot):
@@ -67,16 +69,16 @@ def serving(request, tmp_path):
 @pytest.mark.slow
 async def test_wait_for_a_thread_uses_no_timeout(serving):
     """S12: the queue is longer than the timeout."""
-    service, attempts = new_service(timeout=timedelta(seconds=3)), []
+    service, attempts = new_service(timeout_s=5), []
 
     @service.step
     def pay(job: Job) -> None:
         attempts.append(current_step().attempt)
-        work(0.2)
+        work(0.5)
 
     async with serving(service, 2) as client:
-        assert await burst(client, saga_of(pivot=pay), 40) == {Committed: 40}
-    assert attempts == [1] * 40
+        assert await burst(client, saga_of(pivot=pay), 24) == {Committed: 24}
+    assert attempts == [1] * 24
 
 
 async def test_full_threads_do_not_limit_async_steps(serving):
@@ -97,15 +99,16 @@ async def test_full_threads_do_not_limit_async_steps(serving):
         assert [type(await each.wait()) for each in blocked] == [Committed] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("declines", [False, True])
 async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
-    """S2."""
-    service, runs = new_service(timeout=timedelta(seconds=0.5)), []
+    """S2: the run outlasts two attempts."""
+    service, runs = new_service(timeout_s=2), []
 
     @service.step
     def pay(job: Job) -> None:
         runs.append(job)
-        work(1.3)
+        work(5)
         if declines:
             raise Rejected("no funds", reason="DECLINED")
 
@@ -158,30 +161,39 @@ async def test_wait_for_a_saga_under_the_same_concurrency_is_refused(serving):
 
 
 async def test_compensations_go_first_within_a_steps_concurrency(serving):
+    """The queue of actions stands still until the first saga has begun its rollback."""
     service, calls, only_one = new_service(), [], threading.Lock()
+    queued, rolling_back = threading.Event(), threading.Event()
 
-    def use(name):
+    def use(name, job):
         calls.append(name if only_one.acquire(blocking=False) else "overlap")
-        work(0.12)
+        assert job.number == 0 or rolling_back.wait(BOUND_S)
+        work(0.05)
         only_one.release()
 
     @service.step(concurrency=1)
     def hold(job: Job) -> None:
-        use("hold")
+        use("hold", job)
 
     @hold.compensate
     def release(job: Job, _: None) -> None:
-        use("release")
+        use("release", job)
 
     @service.step
-    async def pay(job: Job) -> None:
-        if not declined:
-            declined.append(job)
+    def pay(job: Job) -> None:
+        if job.number == 0 and queued.wait(BOUND_S):
             raise Rejected("no funds")
 
-    declined = []
     async with serving(service, 4) as client:
-        assert await burst(client, saga_of(hold, pivot=pay), 15) == {Committed: 14, Compensated: 1}
+        first = await client.start(saga := saga_of(hold, pivot=pay), Job(0))
+        await eventually(lambda: calls, what="the first action")
+        others = [await client.start(saga, Job(number)) for number in range(1, 15)]
+        await eventually(lambda: len(calls) == 2, what="the second action")
+        queued.set()
+        while (await first.get()).state != saga_pb2.Saga.STATE_COMPENSATING:
+            await pause()
+        rolling_back.set()
+        assert [type(await each.wait()) for each in (first, *others)] == [Compensated, *[Committed] * 14]
     assert Counter(calls) == {"hold": 15, "release": 1}
     assert calls[-1] == "hold"
 
@@ -224,18 +236,20 @@ async def test_abort_withdraws_a_call_that_waits_for_its_turn(serving):
 
 @pytest.mark.slow
 async def test_stop_leaves_queued_calls_unsent(tmp_path):
-    """After an unknown attempt, the pivot's decline would need an operator."""
-    service, runs = new_service(), []
+    """After an unknown attempt, the pivot's decline would need an operator. The queue outlasts half the grace."""
+    service, runs, started = new_service(), [], threading.Event()
 
     @service.step
     def pay(job: Job) -> None:
         runs.append(job.number)
+        assert started.wait(BOUND_S)
         work(0.2 if is_slow else 0)
         raise Rejected("no funds")
 
     saga, url, is_slow = saga_of(pivot=pay), ledger_file(tmp_path / "ledger.db"), True
-    async with amends.embedded(url, services=[service], threads=1, settings={"stop_grace_s": 4}) as client:
+    async with amends.embedded(url, services=[service], threads=1) as client:
         handles = await asyncio.gather(*(client.start(saga, Job(number)) for number in range(40)))
+        started.set()
     assert len(runs) < 40
     is_slow = False
     async with amends.embedded(url, services=[service]) as client:
