@@ -21,6 +21,7 @@ from weakref import WeakSet
 import grpc
 
 from amends._connection.channel import ChannelOptions, is_local, split_target
+from amends._connection.poller import drain_wakeups
 
 ROUND_INTERVAL_S = 1.0
 """The channel goes through its addresses at most once in this time, however many calls fail."""
@@ -49,6 +50,7 @@ class FailoverChannel:
         self._channel: grpc.aio.Channel | None = None
         self._methods: dict[str, Callable[..., grpc.aio.Call]] = {}
         self._calls: WeakSet[grpc.aio.Call] = WeakSet()
+        self._peak_call_count = 0
         self._switch_times_s = deque([-math.inf] * (self.spare_count + 1), maxlen=self.spare_count + 1)
         self._closed = False
         self.unary_unary = partial(self._method, "unary_unary")
@@ -85,8 +87,10 @@ class FailoverChannel:
             await channel.close()
 
     async def close(self) -> None:
-        self._closed = True
+        self._closed, channel = True, self._channel
         await self.disconnect()
+        if channel is not None:
+            await drain_wakeups(self._peak_call_count)
 
     def _method(self, kind: str, path: str, **codecs: Any) -> Callable[..., grpc.aio.Call]:
         def invoke(*args: Any, **kwargs: Any) -> grpc.aio.Call:
@@ -94,6 +98,7 @@ class FailoverChannel:
                 self._methods[path] = getattr(self.current(), kind)(path, **codecs)
             call = self._methods[path](*args, **kwargs)
             self._calls.add(call)
+            self._peak_call_count = max(self._peak_call_count, len(self._calls))
             return call
 
         return invoke

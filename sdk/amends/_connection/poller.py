@@ -1,10 +1,26 @@
-"""Keeps a harmless error of `grpc.aio` out of the log of a process that runs several event loops."""
+"""Works around the socket through which `grpc.aio`'s poller thread wakes event loops."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from typing import Any
+
+MANY_CALLS = 100
+"""On Linux, the socket holds 278 wake-ups by default."""
+POLLER_LAG_S = 0.05
+
+
+async def drain_wakeups(call_count: int) -> None:
+    """Let the loop read the wake-ups of calls that ended together. Keep a reference to their channel meanwhile.
+
+    The poller writes one byte per event, and a loop reads one per iteration. Releasing the last gRPC object joins the
+    poller, which deadlocks if it is blocked on a full socket.
+    """
+    if call_count >= MANY_CALLS:
+        await asyncio.sleep(POLLER_LAG_S)
+        for _ in range(2 * call_count):
+            await asyncio.sleep(0)
 
 
 def is_spurious_wakeup(message: str, error: object) -> bool:
