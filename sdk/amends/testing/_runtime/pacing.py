@@ -164,7 +164,7 @@ class Pacer:
         self._mute: set[Hashable] = set()
         self._held: dict[asyncio.Future[Any], set[Hashable] | None] = {}
         self._held_calls: dict[asyncio.Future[Any], Call | None] = {}
-        self._handed_over: dict[asyncio.Future[Any], float] = {}
+        self._handed_over = WeakKeyDictionary[asyncio.Future[Any], float]()
         """The handlers' futures that a thread may complete, with the real time of their creation."""
         self._has_served = False
         self._is_quiet = False
@@ -339,11 +339,10 @@ class Pacer:
     def real_s_before(self, when_s: float) -> float:
         """Return the real seconds that must pass before the clock moves, while no work is pending."""
         since_s = time.monotonic() - WAKING_S
-        self._handed_over = {
-            each: at_s for each, at_s in self._handed_over.items() if at_s > since_s and not each.done()
-        }
-        if self._handed_over and self.calls and self._threads.has_workers:
-            return max(self._handed_over.values()) - since_s
+        pending = {each: at_s for each, at_s in self._handed_over.items() if at_s > since_s and not each.done()}
+        self._handed_over = WeakKeyDictionary(pending)
+        if pending and self.calls and self._threads.has_workers:
+            return max(pending.values()) - since_s
         if not (self.calls or self.activity.listeners):
             return 0.0
         paced = list(self._paced(when_s))
