@@ -376,7 +376,9 @@ class FunctionStep(Generic[Req, Res]):
         """The step's action as a protobuf method."""
         if self._method is None or self._method[0] != declarations.count:  # Clients cache their steps by method.
             name, descriptor = f"{self.service.name}/{self.rpc}", cast("MethodDescriptor", _LazyDescriptor(self))
-            self._method = declarations.count, Method(name, descriptor, self.request, self.response, True)
+            compensation = f"{self.service.name}/{self.compensation_rpc}" if self.compensation_function else ""
+            method = Method(name, descriptor, self.request, self.response, compensation, is_function_step=True)
+            self._method = declarations.count, method
         return self._method[1]
 
 

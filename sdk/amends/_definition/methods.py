@@ -50,13 +50,10 @@ class Method(Generic[P, Req, Res]):
     descriptor: MethodDescriptor
     request: type[Req]
     response: type[Res]
+    compensation: str = ""
+    """The full name of a function step's compensation, which takes the action's whole request and response."""
     is_function_step: bool = False
-
-    @property
-    def compensation(self) -> str:
-        """The full name of a function step's compensation, which takes the action's whole request and response."""
-        named = step_options(self.descriptor).compensation if self.is_function_step else ""
-        return named and f"{self.full_name.partition('/')[0]}/{named}"
+    """A function step may get its compensation after a saga has used it. Its descriptor then names it."""
 
     @property
     def method(self) -> Method[..., Req, Res]:
@@ -65,10 +62,13 @@ class Method(Generic[P, Req, Res]):
 
     def default_compensation(self, step: str) -> saga_definition_pb2.Call | None:
         """Return the compensation call of a function step, whose bindings an annotation cannot express."""
-        if not self.compensation:
+        compensation = self.compensation
+        if self.is_function_step and (named := step_options(self.descriptor).compensation):
+            compensation = f"{self.full_name.partition('/')[0]}/{named}"
+        if not compensation:
             return None
         whole = saga_definition_pb2.StepField(step=step)
-        call = saga_definition_pb2.Call(method=self.compensation, by_key=True)
+        call = saga_definition_pb2.Call(method=compensation, by_key=True)
         call.request.bindings.add(target="action_request", step_request=whole)
         call.request.bindings.add(target="action_response", step_response=whole)
         return call
