@@ -48,6 +48,14 @@ def _field_names(cls):
     return [each.name for each in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else None
 
 
+def _models_in(value):
+    if isinstance(value, pydantic.BaseModel):
+        yield value
+    elif isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _models_in(item)
+
+
 def _default(cls, name):
     if issubclass(cls, pydantic.BaseModel):
         found = cls.model_fields[name]
@@ -65,10 +73,12 @@ class Plain:
         self._program, self._module, self._edited = program, module, edited
         self._fields = {name: each for owner in program.schema.values() for each in owner.own
                         for name in (each.name, each.argument)}  # fmt: skip
-        self._values, self._calls = {}, []
+        self._values, self._calls, self._json_roots, self._json_models = {}, [], set(), []
 
     def run(self, case):
-        self._values, self._calls = {}, []
+        self._values, self._calls, self._json_models = {}, [], []
+        unvalidated = () if self._program.is_built else ("cli", "protojson")
+        self._json_roots = {name for name, sent in case.sent.items() if sent.entry in unvalidated}
         try:
             self._values["input"] = self._receive(case.sent["input"])
             for step in self._program.steps:
@@ -89,6 +99,8 @@ class Plain:
             return not self._is_rejected(step, results["response"])
         items = getattr(self._module, f"items_{step.name}")(self) if step.form == "for_each" else [None]
         participant = self._edited if case.edited_participant else self._module
+        has_json_items = any(model is each for model in _models_in(items) for each in self._json_models)
+        self._json_roots = self._json_roots | {"item"} if has_json_items else self._json_roots - {"item"}
         for self._values["item"] in () if items is ABSENT else items or ():
             request = getattr(self._module, f"request_{step.name}")(self)
             if request is None:
@@ -158,7 +170,10 @@ class Plain:
             if part == "*":
                 return [self._follow(each, names) for each in value[part]]
             value = value.get(part, ABSENT)
-        return self._follow(value, names)
+        found = self._follow(value, names)
+        if root in self._json_roots:
+            self._json_models += _models_in(found)
+        return found
 
     def _follow(self, value, names):
         for name in names:
@@ -179,7 +194,12 @@ class Plain:
                     given[name] = _COLLECTIONS[hint.form]() if hint.form in _COLLECTIONS else None
                 else:
                     del given[name]
-            return cls(**given)
+            # Pydantic runs a model validator again on an object. A model that arrived as JSON is validated once.
+            before = [(each, dict(vars(each))) for each in self._json_models]
+            built = cls(**given)
+            for model, values in before:
+                vars(model).update(values)
+            return built
 
         return construct
 
