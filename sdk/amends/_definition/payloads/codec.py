@@ -128,8 +128,14 @@ class FieldCodec:
     def repeats_default(self, value: object) -> bool:
         """Return whether the constructor would give the field this default again. A factory's result may change."""
         declared = self.declared
-        is_fixed = declared.factory is None or declared.factory_reads_fields
-        return self.has_valid_default() and (is_fixed or bool(declared.default_value({}) == value))
+        if not self.has_valid_default():
+            return False
+        if declared.factory is None or declared.factory_reads_fields:
+            return True
+        default = declared.default_value({})
+        with suppress(*VALUE_ERRORS):  # A default is not validated, so it may hold an enum where `value` has its value.
+            return bool(default == value or self.encode(default) == self.encode(value))
+        return False
 
     def is_default(self, value: object) -> bool:
         """Return whether a value is the field's constant default, with the same types and digits."""

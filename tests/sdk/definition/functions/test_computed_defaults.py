@@ -3,6 +3,7 @@
 import time
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta
+from enum import Enum
 from itertools import count
 from secrets import token_hex
 from uuid import UUID, uuid4
@@ -11,6 +12,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from amends import DefinitionError, Rejected, Saga, nested
+from amends._definition.payloads import from_message, to_message
 from amends.testing import Rehearsal, run
 from tests.sdk.definition.functions.stage import Cli, Refused, Stage, numbers, state
 
@@ -213,3 +215,13 @@ def test_id_that_a_validator_fills_is_kept_only_if_it_was_passed():
     assert requests(Payment, lambda step, order: step(Payment(order.text, "fixed"))) == [Payment("a", "fixed")] * 2
     with pytest.raises(DefinitionError, match=r"Payment\.id is computed on each call"):
         requests(Payment, lambda step, order: step(Payment(order.text)))
+
+
+def test_default_keeps_its_enum_under_use_enum_values():
+    class Size(Enum):
+        SMALL = "s"
+
+    class Shirt(BaseModel, use_enum_values=True):
+        sizes: list[Size] = Field(default_factory=lambda: [Size.SMALL])
+
+    assert from_message(Shirt, to_message(Shirt, Shirt())).sizes == Shirt().sizes
