@@ -132,9 +132,13 @@ class FieldCodec:
             return False
         if declared.factory is None or declared.factory_reads_fields:
             return True
-        default = declared.default_value({})
-        with suppress(*VALUE_ERRORS):  # A default is not validated, so it may hold an enum where `value` has its value.
-            return bool(default == value or self.encode(default) == self.encode(value))
+        return bool(declared.default_value({}) == value) or self.encodes_as_default(value)
+
+    def encodes_as_default(self, value: object) -> bool:
+        """Compare by stored form, because `use_enum_values` leaves the enum members in a default."""
+        if not self.declared.factory_reads_fields and self.has_valid_default():
+            with suppress(*VALUE_ERRORS):
+                return bool(self.encode(self.declared.default_value({})) == self.encode(value))
         return False
 
     def is_default(self, value: object) -> bool:
@@ -555,7 +559,7 @@ class Codec:
         if rule.default_kind == PayloadField.DEFAULT_VALUE:
             return bool(getattr(self.message.FromString(rule.default_value), name) == getattr(message, name))
         if rule.default_kind == PayloadField.DEFAULT_PRIVATE:
-            return self.fields[name].is_default(value)
+            return self.fields[name].is_default(value) or self.fields[name].encodes_as_default(value)
         if rule.default_kind == PayloadField.DEFAULT_EMPTY:
             return value is not None and not value
         return value is None and rule.default_kind == PayloadField.DEFAULT_NULL

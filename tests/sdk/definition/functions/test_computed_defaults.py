@@ -217,11 +217,12 @@ def test_id_that_a_validator_fills_is_kept_only_if_it_was_passed():
         requests(Payment, lambda step, order: step(Payment(order.text)))
 
 
-def test_default_keeps_its_enum_under_use_enum_values():
+@pytest.mark.parametrize("is_shown", [True, False])
+def test_default_keeps_its_enum_under_use_enum_values(is_shown):
     class Size(Enum):
         SMALL = "s"
 
     class Shirt(BaseModel, use_enum_values=True):
-        sizes: list[Size] = Field(default_factory=lambda: [Size.SMALL])
+        sizes: list[Size] = Field(default_factory=lambda: [Size.SMALL], repr=is_shown)
 
     assert from_message(Shirt, to_message(Shirt, Shirt())).sizes == Shirt().sizes
