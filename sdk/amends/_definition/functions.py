@@ -377,8 +377,7 @@ class FunctionStep(Generic[Req, Res]):
         if self._method is None or self._method[0] != declarations.count:  # Clients cache their steps by method.
             name, descriptor = f"{self.service.name}/{self.rpc}", cast("MethodDescriptor", _LazyDescriptor(self))
             compensation = f"{self.service.name}/{self.compensation_rpc}" if self.compensation_function else ""
-            method = Method(name, descriptor, self.request, self.response, compensation, is_function_step=True)
-            self._method = declarations.count, method
+            self._method = declarations.count, Method(name, descriptor, self.request, self.response, compensation, True)
         return self._method[1]
 
 
