@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import logging
+import warnings
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import Error, connections
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from amends._storage.outbox.rows import Row
 
 In = TypeVar("In")
+
+log = logging.getLogger("amends.django")
 
 
 def start_saga(
@@ -56,6 +60,7 @@ def start_saga(
     guard = block if isinstance(block, SyncDjangoBlock | AsyncDjangoBlock) else None
     alias = outbox_alias(guard.store.alias if guard is not None and using is None else using)
     if _in_transaction(alias):
+        _warn_if_only_a_test_is_atomic(alias)
         _insert(alias, row)
     elif guard is not None and guard.store.alias == alias and isinstance(guard.work, GuardedEffect):
         guard.work.hooks.append(lambda _: _insert(alias, row))
@@ -73,6 +78,22 @@ def _in_transaction(alias: str) -> bool:
     if connection.connection is None:
         return connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]
     return not connection.autocommit
+
+
+def _warn_if_only_a_test_is_atomic(alias: str) -> None:
+    """Django marks the blocks of a `TestCase`, for its own check of `atomic(durable=True)`."""
+    connection = connections[alias]
+    marks = [getattr(block, "_from_testcase", False) for block in connection.atomic_blocks]
+    if not (marks and all(marks) and connection.settings_dict["AUTOCOMMIT"]):
+        return
+    message = (
+        f"the only transaction on database {alias!r} is the TestCase's, so start_saga would raise OutboxUseError in "
+        "production. Call it inside transaction.atomic()"
+    )
+    try:
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    except RuntimeWarning:  # A filter that turns warnings into errors must not fail the test.
+        log.warning(message)
 
 
 def _insert(alias: str, row: Row) -> None:

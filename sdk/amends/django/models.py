@@ -6,9 +6,9 @@ amends reads and writes the tables with SQL, because it needs row counts and sto
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from django.db import models
+from django.db import connections, models
 from django.db.models.functions import Now
 
 if TYPE_CHECKING:
@@ -18,6 +18,18 @@ else:
 
 _POSTGRESQL_OR_SQLITE = ["supports_partial_indexes"]
 """Django's other backends lack this feature, so migrations and test databases leave the tables out there."""
+
+
+class _Rows(models.QuerySet[Any]):
+    """`dumpdata` ignores `required_db_features`, and reads every model through `using`."""
+
+    def using(self, alias: str | None) -> Self:
+        rows = super().using(alias)
+        return rows if alias is None or connections[alias].features.supports_partial_indexes else rows.none()
+
+
+def _manager() -> Any:
+    return _Rows.as_manager()
 
 
 class JsonTextField(_TextField):
@@ -50,9 +62,12 @@ class BarrierRow(models.Model):
     step_time = models.DateTimeField()
     create_time = models.DateTimeField(db_default=Now())
 
+    objects: ClassVar[models.Manager[Self]] = _manager()
+
     class Meta:
         db_table = "amends_barrier"
         indexes = [models.Index(fields=["step_time"], name="amends_barrier_step_time")]
+        base_manager_name = "objects"
         default_permissions = ()
         required_db_features = _POSTGRESQL_OR_SQLITE
 
@@ -63,8 +78,11 @@ class BarrierHorizon(models.Model):
     id = models.SmallIntegerField(primary_key=True)
     forgotten_before = models.DateTimeField()
 
+    objects: ClassVar[models.Manager[Self]] = _manager()
+
     class Meta:
         db_table = "amends_barrier_horizon"
+        base_manager_name = "objects"
         default_permissions = ()
         required_db_features = _POSTGRESQL_OR_SQLITE
 
@@ -86,9 +104,12 @@ class OutboxEvent(models.Model):
     attempt_count = models.IntegerField()
     last_error = models.TextField(null=True)
 
+    objects: ClassVar[models.Manager[Self]] = _manager()
+
     class Meta:
         db_table = "amends_outbox"
         indexes = [models.Index(fields=["key", "id"], name="amends_outbox_key")]
+        base_manager_name = "objects"
         default_permissions = ()
         required_db_features = _POSTGRESQL_OR_SQLITE
 
@@ -100,7 +121,10 @@ class RelayLease(models.Model):
     holder = models.TextField()
     expire_s = models.FloatField()
 
+    objects: ClassVar[models.Manager[Self]] = _manager()
+
     class Meta:
         db_table = "amends_outbox_relay"
+        base_manager_name = "objects"
         default_permissions = ()
         required_db_features = _POSTGRESQL_OR_SQLITE

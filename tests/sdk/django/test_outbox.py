@@ -2,8 +2,10 @@
 
 import asyncio
 import io
+import json
 import subprocess
 import sys
+import warnings
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -13,7 +15,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from django.core.management import CommandError, call_command
 from django.db import connections, transaction
-from django.test import override_settings
+from django.test import TestCase, override_settings
 from sqlalchemy import create_engine, inspect, text
 
 import amends.django
@@ -97,6 +99,36 @@ async def test_migration_keeps_existing_tables(new_url, connect):
             await manage("migrate", "amends", target, database=alias)
         assert await in_thread(waiting) == []
         assert "amends.barrierhorizon" in await manage("dumpdata", "amends", database=alias)
+
+
+@pytest.mark.parametrize("use_base_manager", [False, True], ids=["default", "all"])
+async def test_dumpdata_skips_the_tables_that_the_migration_skipped(tmp_path, monkeypatch, use_base_manager):
+    """MySQL and Oracle lack this feature."""
+    monkeypatch.setattr("django.db.backends.sqlite3.features.DatabaseFeatures.supports_partial_indexes", False)
+    async with django_database(f"sqlite:///{tmp_path / 'db'}") as alias:
+        assert json.loads(await manage("dumpdata", database=alias, use_base_manager=use_base_manager)) == []
+
+
+async def test_start_that_only_a_test_case_makes_atomic_warns(tmp_path, caplog):
+    def test():
+        case = type("Case", (TestCase,), {"databases": {alias}})
+        blocks = [case._enter_atomics() for _ in ("class", "test")]
+        with transaction.atomic(alias):
+            start_saga("order", Order("a"), saga_id="atomic")
+        assert "TestCase" not in caplog.text
+        with pytest.warns(RuntimeWarning, match="would raise OutboxUseError in production") as caught:
+            start_saga("order", Order("b"), saga_id="warned")
+        assert caught[0].filename == __file__
+        with warnings.catch_warnings(action="error"):
+            start_saga("order", Order("c"), saga_id="logged")
+        assert "TestCase" in caplog.text
+        assert waiting() == ["atomic", "warned", "logged"]
+        for each in reversed(blocks):
+            case._rollback_atomics(each)
+
+    async with django_database(f"sqlite:///{tmp_path / 'db'}") as alias:
+        await manage("migrate", database=alias)
+        await in_thread(test)
 
 
 async def test_router_can_keep_the_tables_out(tmp_path, connect):

@@ -117,7 +117,11 @@ TABLES = [
     ),
 ]
 
-OPTIONS = {"default_permissions": (), "required_db_features": ["supports_partial_indexes"]}
+OPTIONS = {
+    "base_manager_name": "objects",
+    "default_permissions": (),
+    "required_db_features": ["supports_partial_indexes"],
+}
 
 
 def statements(table: Table, vendor: str) -> Iterator[str]:
