@@ -109,6 +109,7 @@ TRACE_MESSAGE = "amends.message"
 RPC_SYSTEM = "rpc.system.name"
 RPC_METHOD = "rpc.method"
 RPC_STATUS_CODE = "rpc.response.status_code"
+SERVER_ADDRESS = "server.address"
 ERROR_TYPE = "error.type"
 GRPC = "grpc"
 

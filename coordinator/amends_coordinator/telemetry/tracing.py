@@ -327,4 +327,6 @@ def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, wa
         if intent.by_client:
             name, kind = "client effect", SpanKind.INTERNAL
             attributes = {key: value for key, value in attributes.items() if not key.startswith("rpc.")}
+        else:  # The ledger stores no addresses. The convention asks for a name of the group of instances.
+            attributes[names.SERVER_ADDRESS] = attributes.get(names.TRACE_PARTICIPANT, intent.method.partition("/")[0])
         yield _SpanData(name, span_id, attempt.start_time, end_time, attributes, events, error, kind)

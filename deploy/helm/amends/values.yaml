@@ -49,6 +49,7 @@ podSecurityContext:
   fsGroup: 10001
   seccompProfile: {type: RuntimeDefault}
 # These apply to the nodes and to the migration job.
+serviceAccountName: ""  # An existing ServiceAccount. Default: the namespace's.
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}

@@ -99,6 +99,7 @@ async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: P
     assert sent == {f"00-{span.trace_id}-{span.span_id}-01" for span in spans if span is not root}
     failed = next(span for span in spans if span.is_error)
     assert (failed["rpc.system.name"], failed["rpc.response.status_code"]) == ("grpc", "UNAVAILABLE")
+    assert failed["server.address"] == failed["amends.participant"]
     assert failed.name == failed["rpc.method"] == "scenario.v1.StepService/Do"
 
 

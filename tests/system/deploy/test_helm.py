@@ -215,3 +215,9 @@ async def test_rendered_commands_serve_with_mutual_tls(site, postgres_database):
         node.terminate()
         assert await node.wait() == 0
     assert CARD.encode() not in ask(postgres_database, "SELECT input FROM saga")[0][0]
+
+
+@pytest.mark.parametrize(("name", "expected"), [("", None), ("amends", "amends"), ("123", "123")], ids=str)
+def test_job_and_nodes_use_the_service_account(name, expected):
+    chart = render(f"--set=serviceAccountName={name}")
+    assert {chart[kind]["template"]["spec"].get("serviceAccountName") for kind in ("Job", "Deployment")} == {expected}

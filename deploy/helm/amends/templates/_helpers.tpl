@@ -154,6 +154,9 @@ AMENDS_SECRETS_DIR: /etc/amends/files
 {{- define "amends.pod" -}}
 {{- include "amends.check" . -}}
 automountServiceAccountToken: false
+{{- with .Values.serviceAccountName }}
+serviceAccountName: {{ include "amends.string" . }}
+{{- end }}
 # A Service named amends would otherwise set AMENDS_PORT=tcp://...
 enableServiceLinks: false
 securityContext: {{ include "amends.object" (.Values.podSecurityContext | default dict) }}

@@ -285,3 +285,12 @@ async def test_lost_commit_response_during_open(tmp_path: Path) -> None:
     assert query(path, "SELECT node_id, fenced FROM node ORDER BY node_id") == [(NODE, 1), ("node-2", 0)]
     assert query(path, "SELECT owner, version FROM saga") == [(None, 2)]
     await again.close()
+
+
+async def test_commits_flush_the_drive_cache_on_macos(tmp_path: Path) -> None:
+    """S1: SQLite stores the setting on every platform."""
+    ledger = await open_file(make_file(tmp_path))
+    try:
+        assert await ledger._opened().writer.run(lambda each: each.exec_driver_sql("PRAGMA fullfsync").scalar()) == 1
+    finally:
+        await ledger.close()

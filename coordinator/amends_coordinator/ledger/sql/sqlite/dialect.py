@@ -208,6 +208,7 @@ class SqliteDialect:
         connection.isolation_level = None  # Disables the driver's implicit transactions.
         connection.execute(f"PRAGMA busy_timeout = {self._busy_timeout_ms}")
         connection.execute("PRAGMA foreign_keys = ON")
+        connection.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync leaves the data in the drive's cache.
 
 
 def _drop_one_row_statistics(connection: sqlite3.Connection) -> None:
