@@ -251,6 +251,7 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         metadata=metadata,
         sealed=trailers.get(headers.SEALED) == "1",
         is_final=trailers.get(headers.RETRY) == "no" and outcome is Outcome.UNKNOWN,
+        forbids_retry=trailers.get(headers.RETRY) == "never" and outcome is Outcome.UNKNOWN,
         retry_delay_us=_retry_delay_us(details),
         full_limit=str(trailers.get(headers.FULL, "")) if outcome is Outcome.NOT_SENT else "",
     )

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.states import RUNNING, Outcome, SagaState
@@ -52,7 +52,27 @@ def backoff_us(retry: RetryPlan, attempt: int, fraction: float) -> int:
 def charge(
     intent: Intent, retry: RetryPlan, answer: AttemptResult, at: EventContext, state: SagaState = RUNNING
 ) -> Charge:
-    """Charge an attempt that did not settle its call."""
+    """Charge an attempt that did not settle its call.
+
+    The part of a requested delay beyond `maximum_delay` is charged after the budget is tested, so one more attempt
+    follows it. If it outlasts the budget, the call is `stalled` meanwhile.
+    """
+    charged = _charge_attempt(intent, retry, answer, at, state)
+    extra_us = min(answer.retry_delay_us or 0, retry.maximum_requested_delay_us) - charged.delay_us
+    if extra_us <= 0 or charged.spent or not answer.status_code:
+        return charged
+    spent_us, unsent_us, cost_us = charged.spent_us, charged.unsent_us, 0 if at.interrupted else extra_us
+    is_charged = answer.outcome is not Outcome.NOT_SENT or guards.try_later_is_charged(state, answer)
+    if is_charged:
+        spent_us += cost_us
+    if not is_charged or spent_us >= retry.total_timeout_us:
+        unsent_us += cost_us
+    return structs.replace(charged, spent_us=spent_us, unsent_us=unsent_us, delay_us=charged.delay_us + extra_us)
+
+
+def _charge_attempt(
+    intent: Intent, retry: RetryPlan, answer: AttemptResult, at: EventContext, state: SagaState
+) -> Charge:
     delay = backoff_us(retry, max(intent.attempt, 1), at.fraction)
     if answer.retry_delay_us is not None:
         delay = max(delay, min(answer.retry_delay_us, retry.maximum_delay_us))

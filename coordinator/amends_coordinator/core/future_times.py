@@ -58,7 +58,8 @@ def _key_can_expire(step: StepPlan, intent: Intent) -> bool:
 
 
 def _is_too_far_ahead(step: StepPlan, intent: Intent, now: Instant) -> bool:
-    longest_us = step.call(intent.direction).retry.maximum_delay_us
+    retry = step.call(intent.direction).retry
+    longest_us = max(retry.maximum_delay_us, retry.maximum_requested_delay_us)
     if isinstance(step.form, PollPlan):
         longest_us = max(longest_us, step.form.interval_us)
     if intent.direction is Direction.LOOKUP and step.settle_delay_us is not None:

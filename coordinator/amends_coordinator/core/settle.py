@@ -87,7 +87,7 @@ def _retry_or_give_up(draft: Draft, step: StepPlan, intent: Intent, answer: Atte
     may_be_undone = guards.may_be_rejected(draft.plan, step) and guards.may_be_guessed(step)
     if answer.is_final and (may_be_undone or step.best_effort):
         return _give_up_refused(draft, step, intent, answer, was_unsettled=was_unsettled)
-    spent = charged.spent or (step.best_effort and stalled(intent, step.action.retry))
+    spent = charged.spent or answer.forbids_retry or (step.best_effort and stalled(intent, step.action.retry))
     if not spent and guards.may_repeat_action(draft.saga.state, step, intent, draft.at.now):
         schedule_retry(draft, intent, charged.delay_us)
         return None

@@ -168,6 +168,7 @@ def _call_plan(
             total_timeout_us=call.retry.total_timeout.ToMicroseconds(),
             maximum_refusals=call.retry.maximum_refusal_count,
             maximum_attempts=call.retry.maximum_attempts,
+            maximum_requested_delay_us=call.retry.maximum_requested_delay.ToMicroseconds(),
         ),
         needs_response=needs_response,
         by_key=by_key,

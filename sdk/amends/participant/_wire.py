@@ -75,11 +75,16 @@ def _with_reason(refusal: Rejected, participant: str, code: grpc.StatusCode, tex
 
 def try_later(refusal: TryLater) -> Refusal:
     """Encode a call that did not start, with its retry delay in `RetryInfo`."""
-    info = None
-    if refusal.retry_after is not None:
-        info = error_details_pb2.RetryInfo()
-        info.retry_delay.FromTimedelta(min(max(refusal.retry_after, timedelta()), MAX_RETRY_DELAY))
+    info = _retry_info(refusal.retry_after)
     return status(grpc.StatusCode.UNAVAILABLE, refusal.message, ((headers.EXECUTED, "no"),), info)
+
+
+def _retry_info(delay: timedelta | None) -> error_details_pb2.RetryInfo | None:
+    if delay is None:
+        return None
+    info = error_details_pb2.RetryInfo()
+    info.retry_delay.FromTimedelta(min(max(delay, timedelta()), MAX_RETRY_DELAY))
+    return info
 
 
 def full(limit: str, delay_s: float, *, participant: str) -> Refusal:
@@ -104,7 +109,8 @@ def masked(source: str, error: BaseException, *, participant: str = "") -> Refus
         if error.rejection is not None:
             no_retry = ((headers.RETRY, "no"),)
             return _with_reason(error.rejection, participant, grpc.StatusCode.UNKNOWN, str(error), no_retry)
-        return status(grpc.StatusCode.UNKNOWN, str(error))
+        trailers = ((headers.RETRY, "never"),) if error.forbids_retry else ()
+        return status(grpc.StatusCode.UNKNOWN, str(error), trailers, _retry_info(error.retry_after))
     return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
 
 

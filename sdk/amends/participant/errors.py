@@ -106,8 +106,8 @@ class TryLater(NotDone):
 
     Args:
         message: Text shown with the saga, truncated as for `Rejected`.
-        retry_after: The requested delay (`google.rpc.RetryInfo`), capped by the step's maximum backoff. None uses the
-            step's backoff. A negative delay counts as zero.
+        retry_after: The requested delay (`google.rpc.RetryInfo`), up to the call's `maximum_delay` if it sets one, or
+            else an hour. None uses the step's backoff. A negative delay counts as zero.
     """
 
     def __init__(self, message: str, retry_after: timedelta | None = None) -> None:
@@ -144,9 +144,13 @@ class OutcomeUnknownError(AmendsError):
     Attributes:
         rejection: The rejection that came after part of the step's work, if a retry would not help. The coordinator
             then compensates the step at once, and keeps the rejection's reason.
+        retry_after: The requested delay before the next attempt, as for `TryLater`.
+        forbids_retry: Another attempt of the action would repeat its work, so the coordinator makes none.
     """
 
     rejection: Rejected | None = None
+    retry_after: timedelta | None = None
+    forbids_retry: bool = False
 
 
 class NotInStep(AmendsError):

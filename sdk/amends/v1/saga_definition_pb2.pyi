@@ -717,6 +717,7 @@ class RetryPolicy(_message.Message):
     TOTAL_TIMEOUT_FIELD_NUMBER: _builtins.int
     MAXIMUM_REFUSAL_COUNT_FIELD_NUMBER: _builtins.int
     MAXIMUM_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    MAXIMUM_REQUESTED_DELAY_FIELD_NUMBER: _builtins.int
     maximum_refusal_count: _builtins.int
     """The number of rejections after which retries stop. From 1 to 10,000. Default: 10."""
     maximum_attempts: _builtins.int
@@ -731,14 +732,18 @@ class RetryPolicy(_message.Message):
 
     @_builtins.property
     def maximum_delay(self) -> _duration_pb2.Duration:
-        """The longest delay, which also caps a participant's `RetryInfo`. At most 1 h. Default: 5 s for an action before the
-        point of no return, otherwise 60 s.
-        """
+        """The longest backoff. At most 1 h. Default: 5 s for an action before the point of no return, otherwise 60 s."""
 
     @_builtins.property
     def total_timeout(self) -> _duration_pb2.Duration:
         """The retry budget. Unsent attempts and coordinator downtime do not count. At most 30 days. Default: 30 s for an
         action before the point of no return, otherwise 1 h.
+        """
+
+    @_builtins.property
+    def maximum_requested_delay(self) -> _duration_pb2.Duration:
+        """The longest delay that a participant's `RetryInfo` may request, if that exceeds `maximum_delay`. At most 1 h.
+        Default: 1 h if `maximum_delay` is unset too. Otherwise it stays unset, and `maximum_delay` is the limit.
         """
 
     def __init__(
@@ -749,10 +754,11 @@ class RetryPolicy(_message.Message):
         total_timeout: _duration_pb2.Duration | None = ...,
         maximum_refusal_count: _builtins.int = ...,
         maximum_attempts: _builtins.int = ...,
+        maximum_requested_delay: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_delay", b"maximum_delay", "total_timeout", b"total_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_delay", b"maximum_delay", "maximum_requested_delay", b"maximum_requested_delay", "total_timeout", b"total_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_attempts", b"maximum_attempts", "maximum_delay", b"maximum_delay", "maximum_refusal_count", b"maximum_refusal_count", "total_timeout", b"total_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_attempts", b"maximum_attempts", "maximum_delay", b"maximum_delay", "maximum_refusal_count", b"maximum_refusal_count", "maximum_requested_delay", b"maximum_requested_delay", "total_timeout", b"total_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

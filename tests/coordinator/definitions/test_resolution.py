@@ -25,10 +25,18 @@ from tests.support.definitions.samples import (
 pytestmark = pytest.mark.unit
 
 QUICK = RetryPlan(
-    initial_delay_us=100_000, maximum_delay_us=5_000_000, total_timeout_us=30_000_000, maximum_refusals=10
+    initial_delay_us=100_000,
+    maximum_delay_us=5_000_000,
+    total_timeout_us=30_000_000,
+    maximum_refusals=10,
+    maximum_requested_delay_us=3_600_000_000,
 )
 PATIENT = RetryPlan(
-    initial_delay_us=1_000_000, maximum_delay_us=60_000_000, total_timeout_us=3_600_000_000, maximum_refusals=10
+    initial_delay_us=1_000_000,
+    maximum_delay_us=60_000_000,
+    total_timeout_us=3_600_000_000,
+    maximum_refusals=10,
+    maximum_requested_delay_us=3_600_000_000,
 )
 
 

@@ -273,7 +273,11 @@ def test_definition_stored_by_an_earlier_release_compiles() -> None:
     declared = definition(TRIP)
     for step in declared.steps:
         step.guarantee = annotations_pb2.GUARANTEE_KEY
-    assert of.plan.steps == compile_definition(stored(registered(declared))).plan.steps
+    resolved = registered(declared)
+    for call in (each for step in resolved.steps for each in (step.action, step.compensation, step.lookup)):
+        if call.HasField("retry"):  # That release limited requested delays to `maximum_delay`.
+            call.retry.ClearField("maximum_requested_delay")
+    assert of.plan.steps == compile_definition(stored(resolved)).plan.steps
     assert (of.plan.on_compensated, of.plan.timeout_us) == ((), now.timeout_us)
 
 

@@ -17,6 +17,10 @@ UNKNOWN = AttemptResult(outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED"
 REFUSED_MIDWAY = AttemptResult(outcome=Outcome.UNKNOWN, status_code="UNKNOWN", reason="DECLINED", is_final=True)
 NOT_SENT = AttemptResult(outcome=Outcome.NOT_SENT, message="no connection")
 TRY_LATER = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", message="not now")
+LONG_DELAY_US = 5_000_000
+RATE_LIMITED = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", retry_delay_us=LONG_DELAY_US)
+OVERLOADED = AttemptResult(outcome=Outcome.UNKNOWN, status_code="UNKNOWN", retry_delay_us=LONG_DELAY_US)
+ACCEPTED = AttemptResult(outcome=Outcome.UNKNOWN, status_code="UNKNOWN", message="accepted", forbids_retry=True)
 NOT_FOUND_NOT_RUN = AttemptResult(outcome=Outcome.NOT_SENT, status_code="NOT_FOUND", message="did not even look")
 MISWIRED = AttemptResult(outcome=Outcome.WIRING_FAULT, status_code="UNIMPLEMENTED", message="no such method")
 

@@ -14,7 +14,18 @@ from types import ModuleType
 import pytest
 from msgspec import structs
 
-from amends_coordinator.core import barrier, budget, decide, flow, forward, guards, outages, restore, settle
+from amends_coordinator.core import (
+    barrier,
+    budget,
+    decide,
+    flow,
+    forward,
+    future_times,
+    guards,
+    outages,
+    restore,
+    settle,
+)
 from amends_coordinator.core import command_rules as operate
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.events import AttemptEnded
@@ -83,6 +94,10 @@ def _even_in_an_outage(state, answer):
 
 def _charge_pauses(intent, retry, answer, at, *state):
     return budget.charge(intent, retry, answer, structs.replace(at, interrupted=False), *state)
+
+
+def _beyond_the_backoff(step, intent, now):
+    return intent.next_attempt_time > now + step.call(intent.direction).retry.maximum_delay_us
 
 
 def _doubt_if_running(saga, doubt=restore.with_doubt):
@@ -208,6 +223,7 @@ PLANTED = (
     (outages.RollbackOutages, "covers_fan_out", _never, replace(OUTAGE, shape="C-C2-O"), "L1"),
     (outages.RollbackOutages, "target_down", _nothing, replace(OUTAGE, shape="C*-C-C-O"), "L1"),
     (settle, "charge", _charge_pauses, replace(ALONE, clock_faults=True), "S12"),
+    (future_times, "_is_too_far_ahead", _beyond_the_backoff, replace(ALONE, long_delays=True, rounds=2), "L1"),
     (settle, "_give_up_refused", _reject_without_undo, Scenario(shape="C", midway=True), "S4"),
     (decide, "clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
     (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),

@@ -49,6 +49,8 @@ class RetryPlan:
     maximum_refusals: int
     maximum_attempts: int = 0
     """0 means no limit."""
+    maximum_requested_delay_us: int = 0
+    """A participant may request a delay up to this or `maximum_delay_us`, whichever is longer."""
 
 
 class UnreadableResponseError(ValueError):

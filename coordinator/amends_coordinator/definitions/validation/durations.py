@@ -99,6 +99,9 @@ def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: Vi
     """Validate a retry policy and fill its unset fields from `budget`."""
     initial = DurationRule(path=f"{path}.initial_delay", default_us=budget.initial_delay_us, longest_us=HOUR_US)
     initial_us = initial.fill(policy.initial_delay, violations, given=policy.HasField("initial_delay"))
+    requested_us = None if policy.HasField("maximum_delay") else HOUR_US
+    requested = DurationRule(path=f"{path}.maximum_requested_delay", default_us=requested_us, longest_us=HOUR_US)
+    requested.fill(policy.maximum_requested_delay, violations, given=policy.HasField("maximum_requested_delay"))
     maximum = DurationRule(path=f"{path}.maximum_delay", default_us=budget.maximum_delay_us, longest_us=HOUR_US)
     maximum_us = maximum.fill(policy.maximum_delay, violations, given=policy.HasField("maximum_delay"))
     if initial_us is not None and maximum_us is not None and initial_us > maximum_us:

@@ -92,6 +92,7 @@ class SagaService:
         # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
             candidate = await to_thread(self._resolved, request.definition, self._registry.type_sources())
+        candidate = await self._definitions.prefer_stored(candidate)
         principal, plan = current_caller.get().principal, self._definitions.compiled(candidate).plan
         named = (step.participant for step in plan.by_name.values())
         require_participants(principal, plan, named, self._registry.possible_services)

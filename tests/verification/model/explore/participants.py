@@ -18,12 +18,15 @@ from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnre
 from amends_coordinator.core.model.plan import UNDO_ONLY, PollPlan
 from amends_coordinator.core.model.states import Direction, Guarantee, Outcome, StepKind
 from tests.verification.model.answers import (
+    ACCEPTED,
     MISWIRED,
     NOT_FOUND,
     NOT_FOUND_SEALED,
     NOT_SENT,
     OK,
     OK_AND_ABORT,
+    OVERLOADED,
+    RATE_LIMITED,
     REFUSED,
     REFUSED_MIDWAY,
     REFUSED_SEALED,
@@ -190,6 +193,11 @@ class Participant:
             yield NOT_SENT, truth
         if self.scenario.try_later:
             yield TRY_LATER, truth
+        if self.scenario.long_delays:
+            yield RATE_LIMITED, truth
+            yield OVERLOADED, self._copied(truth, direction)
+        if self.scenario.accepts and direction is Direction.ACTION:
+            yield ACCEPTED, self._copied(truth, direction)
         if self.scenario.wiring:
             yield MISWIRED, truth
 

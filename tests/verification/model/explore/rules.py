@@ -380,8 +380,35 @@ def unstarted_calls_are_bounded(move: Move) -> Iterator[str]:
     if not cause.answer.status_code or move.before.state is SagaState.RUNNING:
         if after.spent_us > before.spent_us:
             yield f"{after.key} did not start, but used its budget"
-    elif after.state is IntentState.PENDING and not before.spent_us < after.spent_us < budget_us:
-        yield f"{after.key} can be told to try later for ever"
+    elif after.state is IntentState.PENDING:
+        tested_us = before.spent_us if cause.answer.retry_delay_us else after.spent_us  # one attempt follows the delay
+        if after.spent_us <= before.spent_us or tested_us >= budget_us:
+            yield f"{after.key} can be told to try later for ever"
+
+
+def requested_delays_are_kept(move: Move) -> Iterator[str]:
+    """A retry waits as long as its participant asked, up to the call's limit, and a restart does not shorten that."""
+    cause = move.cause
+    for after in (each for each in move.saga.intents if each.state is IntentState.PENDING):
+        before, retry = move.before.intent(*after.key), move.saga.plan.by_name[after.step].call(after.direction).retry
+        if before is None or not retry.maximum_requested_delay_us:
+            continue
+        due_time = cause.at.now
+        if isinstance(cause, Adopted) and before.waiting:
+            due_time = before.next_attempt_time
+        elif isinstance(cause, AttemptEnded) and (cause.step, cause.direction) == after.key and before.in_flight:
+            due_time += min(cause.answer.retry_delay_us or 0, retry.maximum_requested_delay_us)
+        if due_time > cause.at.now and (after.next_attempt_time or cause.at.now) < due_time:
+            yield f"{after.key} is retried sooner than its participant asked"
+
+
+def forbidden_retries_are_not_made(move: Move) -> Iterator[str]:
+    """An action whose answer forbids a retry does not stay pending."""
+    cause = move.cause
+    if isinstance(cause, AttemptEnded) and cause.answer.forbids_retry:
+        before, after = (saga.intent(cause.step, cause.direction) for saga in (move.before, move.saga))
+        if before.in_flight and before.attempt == cause.attempt and after.state is IntentState.PENDING:
+            yield f"{after.key} is retried although its participant forbade that"
 
 
 def _runs_once(move: Move, intent: Intent) -> bool:
@@ -538,6 +565,8 @@ COMMON_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
 )
 EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S2", never_twice),
+    ("S2", forbidden_retries_are_not_made),
+    ("L1", requested_delays_are_kept),
     ("S2", never_with_a_forgotten_key),
     ("S3", runs_alone),
     ("S4", compensation_has_response),

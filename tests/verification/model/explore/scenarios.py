@@ -134,6 +134,10 @@ def _environment() -> list[Scenario]:
     clock = replace(PLAIN, clock_faults=True, rounds=2)
     busy = replace(PLAIN, try_later=True, crashes=False, timeouts=False)
     return [
+        *(replace(busy, shape=shape, long_delays=True, lookup=False, crashes=True, rounds=2) for shape in "CPR"),
+        replace(busy, shape="R~", long_delays=True, rounds=2),
+        replace(busy, shape="C", long_delays=True, aborts=False, rounds=2),
+        *(replace(busy, shape=shape, accepts=True, rounds=2) for shape in ("C", "P", "R", "R~")),
         replace(busy, shape="C", outages=True, operator=True),
         replace(busy, shape="C", lookup=False, rounds=2, follow_up=True),
         *(replace(busy, shape="C*-C-O", lookup=False, aborts=False, policy=each) for each in FailurePolicy),

@@ -71,6 +71,8 @@ class Scenario:
         operator, resolves, terminate: An operator retries dead letters, also resolves them, or terminates the saga.
         outages, wiring, soft_aborts: Calls cannot be sent, methods are missing, or a response requests an abort.
         try_later: Participants answer that a call did not start.
+        long_delays: Participants request a delay beyond `maximum_delay` and the budget, and the calls allow it.
+        accepts: Participants answer an action with an unknown outcome, and forbid a retry.
         copies: Answered calls arrive a second time.
         bindings: Building a request may fail.
         elsewhere: Lookups go to another participant, which has a barrier and never saw the action.
@@ -112,6 +114,8 @@ class Scenario:
     outages: bool = True
     wiring: bool = False
     try_later: bool = False
+    long_delays: bool = False
+    accepts: bool = False
     soft_aborts: bool = False
     copies: bool = False
     bindings: bool = False
@@ -202,6 +206,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         total_timeout_us=2 * scenario.rounds * TICK_US,
         maximum_refusals=scenario.refusals,
         maximum_attempts=scenario.attempts,
+        maximum_requested_delay_us=4 * TICK_US if scenario.long_delays else 0,
     )
     window_us = WINDOW_US if scenario.window else 0
     may_be_undone = kind is StepKind.COMPENSATABLE
