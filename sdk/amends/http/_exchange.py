@@ -14,18 +14,23 @@ import asyncio
 import contextvars
 import copy
 import threading
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, cast
 
 import httpx
 
 from amends._shared.failure_points import reach, suspend_if_interleaved
 from amends.http._failures import InjectedError, point_of
+from amends.http._libraries import classes, library_of
 
 ERROR_BODY_LIMIT_BYTES = 1 << 20
 """How much is read of a response that is not 2xx. Its status counts even if its body never ends."""
+
+_INVALID_HEADERS = frozenset({"LocalProtocolError", "ProtocolError"})
+"""The errors of HTTP/1.1 and HTTP/2 that come before the first byte of a request is written."""
 
 
 class StoppedError(Exception):
@@ -37,6 +42,8 @@ class Exchange:
     """One request, and what became of it.
 
     Attributes:
+        library: The client's module, httpx or httpx2.
+        succeeded: The statuses that the caller lists as successes.
         arguments: Keyword arguments for the client's `request`.
         timeout_s: The limit for the whole exchange, or None.
         key: The idempotency key among the headers, or None.
@@ -46,6 +53,8 @@ class Exchange:
         error: What ended the exchange early.
     """
 
+    library: Any
+    succeeded: Collection[int]
     method: str
     url: httpx.URL
     arguments: Mapping[str, Any]
@@ -56,41 +65,65 @@ class Exchange:
     response: httpx.Response | None = None
     error: BaseException | None = None
     _request: httpx.Request | None = None
+    _is_traced: bool = False
+    _has_left: bool = False  # the headers were written in full
     _ended: threading.Event = field(default_factory=threading.Event)
+
+    @property
+    def is_unsent(self) -> bool:
+        """Whether the request never reached its transport, or one that reports its writes has written nothing."""
+        return self._request is None or (self._is_traced and not self.written and self.response is None)
 
     def on_request(self, request: httpx.Request) -> None:
         """Let the request pass once."""
-        is_ours = self._is_ours(request)
-        if self._ended.is_set() or (is_ours and self._request is not None):
-            raise StoppedError
-        self.began = True
-        if is_ours:
+        if self._is_ours(request):
+            if self._request is not None:
+                raise StoppedError
             self._request = request
+        self.began = True
+        self._stop_if_ended()
+
+    def _stop_if_ended(self) -> None:
+        """Call this after recording progress, so that the waiting thread sees the progress or stops it."""
+        if self._ended.is_set():
+            raise StoppedError
+
+    def inject(self, injected: InjectedError) -> None:
+        """Replace the result with a failure of the fault matrix."""
+        request = self._request = self.library.Request(self.method, str(self.url))
+        self.began, self.error, self.response = True, injected.error, injected.response(self.library, request)
 
     def on_response(self, response: httpx.Response) -> bool:
         """Record a response, and return whether it answers the request."""
         if response.request is not self._request or self._ended.is_set():
             return False
-        response.stream = _Body(response, self._ended)
+        response.stream = _body_class(self.library)(response, self._ended)
         self.response = response
         return True
 
     def on_trace(self, event: str, info: Mapping[str, Any]) -> None:
         """Follow the transport, below any wrapper that retries."""
         if event == "connection.retry.started":
-            raise httpx.ConnectError("the connection failed")
+            raise self.library.ConnectError("the connection failed")
         if self._request is None:
             return  # an authentication flow's request that inherited the extension
-        if event.endswith(".send_request_headers.started") and info["request"].method != b"CONNECT":
-            if self.written or self._ended.is_set():
+        if event.endswith(".connect_tcp.started"):
+            self._is_traced = True
+        elif event.endswith(".send_request_headers.started") and info["request"].method != b"CONNECT":
+            if self.written:
                 raise StoppedError
-            self.written = True
+            self.written = self._is_traced = True
+            self._stop_if_ended()
+        elif event.endswith(".send_request_headers.complete"):
+            self._has_left = self.written
+        elif event.endswith(".send_request_headers.failed"):
+            self.written &= self._has_left or type(info["exception"]).__name__ not in _INVALID_HEADERS
         elif event.endswith(".receive_response_headers.complete") and self.written:
             # A wrapper that retries discards this response. HTTP/1.1 reports four values, and HTTP/2 two.
             head = info["return_value"]
             status = next(each for each in head if isinstance(each, int))
             if not httpx.codes.is_success(status):
-                self.response = httpx.Response(status, headers=head[-1], request=self._request)
+                self.response = self.library.Response(status, headers=head[-1], request=self._request)
 
     def end(self, error: BaseException | None) -> None:
         """Record the first ending. A thread that outlives the deadline then sends and reads nothing more."""
@@ -111,16 +144,20 @@ async def perform(client: httpx.Client | httpx.AsyncClient, exchange: Exchange) 
     """
     try:
         after_effect = reach(lambda: point_of(exchange.method, exchange.url))
-        if isinstance(client, httpx.AsyncClient):
+        if isinstance(client, classes("AsyncClient")):
             await suspend_if_interleaved()
-            await _perform_async(copy.copy(client), exchange)
+            await _perform_async(cast("httpx.AsyncClient", copy.copy(client)), exchange)
         else:
-            await _perform_sync(copy.copy(client), exchange)
-        if after_effect is not None and exchange.response is not None and exchange.response.is_success:
+            await _perform_sync(cast("httpx.Client", copy.copy(client)), exchange)
+        response = exchange.response
+        if (
+            after_effect
+            and response is not None
+            and (response.is_success or response.status_code in exchange.succeeded)
+        ):
             after_effect()
     except InjectedError as injected:
-        exchange.began, exchange.error = True, injected.error
-        exchange.response = injected.response(httpx.Request(exchange.method, exchange.url))
+        exchange.inject(injected)
 
 
 async def _perform_async(client: httpx.AsyncClient, exchange: Exchange) -> None:
@@ -173,12 +210,18 @@ async def _perform_sync(client: httpx.Client, exchange: Exchange) -> None:
         exchange.end(TimeoutError())
 
 
-class _Body(httpx.SyncByteStream, httpx.AsyncByteStream):
+@cache
+def _body_class(library: Any) -> Any:
+    """Each library accepts only subclasses of its own streams."""
+    return type("Body", (_Body, library.SyncByteStream, library.AsyncByteStream), {})
+
+
+class _Body:
     """A response body that stops at the deadline. The body of an error also ends at a read error or the size limit."""
 
     def __init__(self, response: httpx.Response, ended: threading.Event) -> None:
         self._stream, self._ended, self._size = response.stream, ended, 0
-        self._tolerated = () if response.is_success else (httpx.TransportError,)
+        self._tolerated = () if response.is_success else (library_of(response).TransportError,)
 
     def __iter__(self) -> Iterator[bytes]:
         with suppress(*self._tolerated):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from http import HTTPStatus
+from typing import Any
 
 import httpx
 
@@ -23,9 +24,9 @@ class InjectedError(Exception):
         super().__init__(_MESSAGE)
         self.error, self._status = error, status
 
-    def response(self, request: httpx.Request) -> httpx.Response | None:
+    def response(self, library: Any, request: httpx.Request) -> httpx.Response | None:
         """Return the response, whose body is not JSON, as from a load balancer."""
-        return None if self._status is None else httpx.Response(self._status, text=_MESSAGE, request=request)
+        return None if self._status is None else library.Response(self._status, text=_MESSAGE, request=request)
 
 
 _FAILURES = (

@@ -12,6 +12,7 @@ from typing import Any, TypedDict, cast
 import httpx
 
 from amends._client.effect import SagaEffect
+from amends.http._libraries import classes
 
 KEY_HEADER = "Idempotency-Key"
 DEADLINE_HEADER = "Request-Timeout-Ms"
@@ -19,6 +20,7 @@ SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 HTTPX_OPTIONS = frozenset({"json", "data", "content", "files", "params", "auth"})
 """The options that go to httpx unchanged."""
 
+_NEVER_SUCCEEDED = frozenset({401, 403, 404, 407, 408, 410, 421, 429})  # a proxy may send these
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")  # a method or a header name (RFC 9110)
 
 
@@ -28,6 +30,8 @@ class SendOptions(TypedDict, total=False):
     `json`, `data`, `content`, `files`, `params`, `headers`, `auth` and `timeout` mean what they mean in httpx.
 
     Attributes:
+        succeeded: More statuses that mean success for this API, such as `{202}`, in any kind of call. Every other 2xx
+            status is a success anyway.
         rejected: The 4xx statuses that this API defines as refusals, each with its reason. Or a predicate, which gets
             each 4xx response except 429. It returns whether the response is a refusal, or the refusal's reason.
         sealed: The refusals that the API stores under the idempotency key, as statuses or a predicate. Only these count
@@ -47,6 +51,7 @@ class SendOptions(TypedDict, total=False):
         effect: The effect of a client-driven saga that this request performs.
     """
 
+    succeeded: Collection[int] | None
     rejected: Mapping[int, str] | Mapping[HTTPStatus, str] | Callable[[httpx.Response], bool | str | None] | None
     sealed: Collection[int] | Callable[[httpx.Response], bool] | None
     gone: Callable[[httpx.Response], bool] | None
@@ -93,10 +98,19 @@ def check(method: object, options: SendOptions) -> None:
         if given.get(name) is not None and not isinstance(given[name], expected):
             raise TypeError(f"{name} must be a {expected.__name__}, got a {type(given[name]).__name__}")
     _check_rejected(given.get("rejected"))
+    _check_succeeded(given.get("succeeded"), given.get("rejected"))
     _check_sealed(given.get("sealed"))
     if given.get("gone") is not None:
         _check_predicate("gone", given["gone"], "a predicate, because a status cannot tell the API from a proxy")
     _check_keys(options)
+
+
+def header_pairs(options: SendOptions) -> list[tuple[str, str]]:
+    """Return the caller's headers. Their values are not encoded yet, because that may fail."""
+    headers: Any = options.get("headers") or ()
+    if isinstance(headers, classes("Headers")):
+        return list(headers.raw)
+    return list(headers.items() if hasattr(headers, "items") else headers)
 
 
 def _check_keys(options: SendOptions) -> None:
@@ -104,7 +118,7 @@ def _check_keys(options: SendOptions) -> None:
     for header in (key_header, options.get("deadline_header")):
         if header is not None and not _TOKEN.fullmatch(header):
             raise ValueError(f"{header!r} is not a header name")
-    if key_header is not None and key_header in httpx.Headers(options.get("headers")):
+    if key_header is not None and key_header in httpx.Headers([(name, "") for name, _ in header_pairs(options)]):
         raise ValueError(
             f"send() sets {key_header} itself: remove it from headers. Pass use_action_key=True for the action's key, "
             "or key_header=None to send a key of your own"
@@ -118,6 +132,18 @@ def _check_keys(options: SendOptions) -> None:
             raise ValueError(f"key_lifetime must be positive, got {lifetime}")
         if options.get("effect") is not None:
             raise ValueError("key_lifetime cannot be used with effect: give the saga a shorter timeout instead")
+
+
+def _check_succeeded(succeeded: object, rejected: object) -> None:
+    if not isinstance(succeeded, Collection | None):
+        raise TypeError(f"succeeded must be statuses such as {{202}}, got a {type(succeeded).__name__}")
+    for status in cast("Collection[object]", succeeded or ()):
+        if not isinstance(status, int):
+            raise TypeError(f"the statuses in succeeded must be integers, got {status!r}")
+        if not HTTPStatus.OK <= status < HTTPStatus.INTERNAL_SERVER_ERROR or status in _NEVER_SUCCEEDED:
+            raise ValueError(f"succeeded lists status {status}, which cannot prove a success; for 404 or 410 use gone=")
+        if isinstance(rejected, Mapping) and status in rejected:
+            raise ValueError(f"status {status} is in both succeeded and rejected")
 
 
 def _check_rejected(rejected: object) -> None:

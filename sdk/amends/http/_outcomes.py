@@ -7,6 +7,7 @@ body or the text of an httpx error may hold a secret.
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 import re
 import socket
@@ -15,6 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
+from functools import lru_cache
 from http import HTTPStatus
 from typing import TYPE_CHECKING, cast
 
@@ -22,6 +24,7 @@ import grpc
 import httpx
 
 from amends.http._exchange import StoppedError
+from amends.http._libraries import classes, library_of
 from amends.participant.context import Direction
 from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, TryLater, WiringFault
 
@@ -29,12 +32,15 @@ if TYPE_CHECKING:
     from amends.http._exchange import Exchange
     from amends.http._options import SendOptions
 
-_NOT_CONNECTED = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+log = logging.getLogger("amends.http")
+
+_NOT_CONNECTED = ("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError")
 _MISSING = frozenset({HTTPStatus.NOT_FOUND, HTTPStatus.GONE})
 _WIRING_CODES: Mapping[int, grpc.StatusCode] = {
     HTTPStatus.UNAUTHORIZED: grpc.StatusCode.UNAUTHENTICATED,
     HTTPStatus.FORBIDDEN: grpc.StatusCode.PERMISSION_DENIED,
     HTTPStatus.PROXY_AUTHENTICATION_REQUIRED: grpc.StatusCode.UNAUTHENTICATED,
+    HTTPStatus.NETWORK_AUTHENTICATION_REQUIRED: grpc.StatusCode.UNAUTHENTICATED,
 }
 _REASON = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,62}")
 _MAX_CAUSES = 8
@@ -61,6 +67,7 @@ class HttpOutcomeUnknownError(OutcomeUnknownError):
     def __init__(self, message: str, response: httpx.Response | None = None) -> None:
         super().__init__(message)
         self.response = response
+        self.retry_after = None if response is None else retry_after(response.headers)
 
 
 Result = httpx.Response | NotDone | HttpOutcomeUnknownError
@@ -76,6 +83,29 @@ def invalid_url(method: str) -> WiringFault:
     return WiringFault(f"{method} was not sent: its URL is invalid; check the client's base_url and the scheme")
 
 
+def unsent(what: str, error: BaseException) -> NotDone:
+    """Return the outcome of an error that came before the request was written, or from its authentication flow."""
+    if isinstance(error, NotDone):
+        return error
+    text = f"{what} was not sent: {_name(error)}"
+    if isinstance(error, classes("HTTPStatusError")):  # from a token endpoint
+        response = cast("httpx.HTTPStatusError", error).response
+        if response.is_server_error or response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
+            return TryLater(text, retry_after(response.headers))
+    elif isinstance(error, classes("ProxyError")) and str(error).startswith(("401", "403", "407")):
+        return WiringFault(f"{text}; check the proxy's credentials", code=grpc.StatusCode.UNAUTHENTICATED)
+    elif isinstance(error, classes("LocalProtocolError")):
+        return WiringFault(f"{text}; check for a header, such as an API key, that is empty or ends in a newline")
+    elif isinstance(error, (OSError, *classes("TransportError"))):
+        return TryLater(text)
+    return WiringFault(f"{text}; check the request's arguments and the client's credentials")
+
+
+@lru_cache(maxsize=256)
+def _warn_once_of_202(what: str) -> None:
+    log.warning("%s returned 202, which is an unknown outcome. If it means success, pass succeeded={202}", what)
+
+
 class Classifier:
     """Applies the caller's description of an API to one exchange."""
 
@@ -87,26 +117,32 @@ class Classifier:
         """Return the response of a success, or the exception that reports any other outcome."""
         response, error = exchange.response, exchange.error
         if response is not None and not response.is_success:
-            return self._failure(_with_body(response))
+            response = _with_body(response)
+            return response if response.status_code in exchange.succeeded else self._failure(response)
         if error is None and response is not None:
-            return self._success(response)
+            return response if response.status_code in exchange.succeeded else self._success(response, exchange)
         if error is None:
             return HttpOutcomeUnknownError(f"{self._what} was replaced by the client's authentication flow")
         if response is None and not exchange.written:
-            if isinstance(error, _NOT_CONNECTED):
-                return TryLater(f"{self._what} was not sent: {_name(error)}")
-            if isinstance(error, httpx.UnsupportedProtocol | httpx.InvalidURL):
+            if isinstance(error, classes("UnsupportedProtocol", "InvalidURL")):
                 return invalid_url(exchange.method)
+            if exchange.is_unsent or isinstance(error, classes(*_NOT_CONNECTED)):
+                return unsent(self._what, error)
         return HttpOutcomeUnknownError(f"{self._what} may have run: {_name(error)}")
 
-    def _success(self, response: httpx.Response) -> Result:
+    def _success(self, response: httpx.Response, exchange: Exchange) -> Result:
         if response.status_code != HTTPStatus.ACCEPTED:
             return response
+        is_polled, hint = self._options.get("polled"), "pass succeeded={202} if that means success"
+        if not is_polled:
+            _warn_once_of_202(describe(exchange.method, exchange.url, None))
         if self._direction is Direction.COMPENSATION and not self._options.get("use_action_key"):
-            return self._unknown(response, "so the work is not undone yet")
-        if self._options.get("polled"):
+            return self._unknown(response, f"so the work is not undone yet; {hint}")
+        if is_polled:
             return response
-        return self._unknown(response, "so the work may still fail; pass polled=True if the saga polls for it")
+        error = self._unknown(response, f"so the work may still fail; {hint}, or polled=True if the saga polls for it")
+        error.forbids_retry = self._direction is Direction.ACTION and self._is_write and exchange.key is None
+        return error
 
     def _failure(self, response: httpx.Response) -> Result:
         status = response.status_code
@@ -116,6 +152,8 @@ class Classifier:
             return self._rejection(response, reason)
         if status in _MISSING:
             return self._missing(response)
+        if status == HTTPStatus.FORBIDDEN and (delay := retry_after(response.headers)) is not None:
+            return TryLater(self._returned(response), delay)  # a rate limit, as GitHub reports it
         if status in _WIRING_CODES:
             return WiringFault(f"{self._returned(response)}: check the credentials", code=_WIRING_CODES[status])
         if httpx.codes.is_redirect(status):
@@ -173,7 +211,7 @@ class Classifier:
 
 def retry_after(headers: httpx.Headers) -> timedelta | None:
     """Parse `Retry-After`, which holds seconds or a date. Return None if it holds neither."""
-    text = headers.get("Retry-After", "")
+    text = next(iter(headers.get_list("Retry-After")), "")  # a proxy may repeat the header
     with suppress(ValueError, OverflowError):
         seconds = float(text)
         return timedelta(seconds=seconds) if seconds >= 0 else None
@@ -194,8 +232,9 @@ def _with_body(response: httpx.Response) -> httpx.Response:
     """Replace a body that timed out or cannot be decoded with an empty one."""
     try:
         _ = response.content
-    except httpx.ResponseNotRead:
-        return httpx.Response(response.status_code, headers=response.headers, request=response.request)
+    except classes("ResponseNotRead"):
+        empty = library_of(response).Response(response.status_code, headers=response.headers, request=response.request)
+        return cast("httpx.Response", empty)
     return response
 
 

@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Coroutine
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, NoReturn, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, Unpack, cast, overload
 from weakref import WeakKeyDictionary
 
 import httpx
@@ -17,8 +17,17 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from amends._client.effect import watch_of
 from amends._shared.headers import ACTION_KEY_AGE, KEY_AGE
 from amends.http import _exchange
-from amends.http._options import DEADLINE_HEADER, HTTPX_OPTIONS, KEY_HEADER, SAFE_METHODS, SendOptions, check
-from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url
+from amends.http._libraries import AsyncClientLike, ClientLike, classes, library_of
+from amends.http._options import (
+    DEADLINE_HEADER,
+    HTTPX_OPTIONS,
+    KEY_HEADER,
+    SAFE_METHODS,
+    SendOptions,
+    check,
+    header_pairs,
+)
+from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url, unsent
 from amends.http._writes import State, Write, Writes
 from amends.participant._dispatch.concurrency import run_sync
 from amends.participant.context import Direction, StepContext, current_step
@@ -32,6 +41,7 @@ REPLY_SHARE, MAX_REPLY_S = 0.1, 0.5
 CONNECT_SHARE = 0.9
 """A connection attempt times out before the exchange does, so that the request counts as not sent."""
 
+ResponseT = TypeVar("ResponseT")
 
 _propagator = TraceContextTextMapPropagator()
 _lock = threading.Lock()
@@ -44,27 +54,31 @@ def send(
 ) -> Coroutine[Any, Any, httpx.Response]: ...
 @overload
 def send(client: httpx.Client, method: str, url: httpx.URL | str, **options: Unpack[SendOptions]) -> httpx.Response: ...
+@overload
 def send(
-    client: httpx.AsyncClient | httpx.Client, method: str, url: httpx.URL | str, **options: Unpack[SendOptions]
-) -> Coroutine[Any, Any, httpx.Response] | httpx.Response:
+    client: AsyncClientLike[ResponseT], method: str, url: str, **options: Unpack[SendOptions]
+) -> Coroutine[Any, Any, ResponseT]: ...
+@overload
+def send(client: ClientLike[ResponseT], method: str, url: str, **options: Unpack[SendOptions]) -> ResponseT: ...
+def send(client: Any, method: str, url: httpx.URL | str, **options: Unpack[SendOptions]) -> Any:
     """Send one request with the step's idempotency key, deadline and trace context. Await it for an `AsyncClient`.
 
     The request is sent at most once, and no redirect is followed. Let the exceptions propagate: each reports its
     outcome to the coordinator. In an effect, `StepRejected` replaces the first three.
 
     Args:
-        client: An `httpx.AsyncClient`, or an `httpx.Client` in sync code.
+        client: An `httpx.AsyncClient`, or an `httpx.Client` in sync code. Those of httpx2 work too.
         method: The HTTP method.
         url: The URL, which may be relative to the client's `base_url`.
         **options: See `SendOptions`.
 
     Returns:
-        A 2xx response whose body has been read. A compensation also gets a response that matches `gone`.
+        A response whose body has been read. It is 2xx or in `succeeded`, or for a compensation matches `gone`.
 
     Raises:
         HttpRejected: The response matches `rejected`.
         TryLater: There was no connection, or the status is 429.
-        WiringFault: The URL is invalid, the status is 401, 403 or 407, or the step's barrier cannot guard the write.
+        WiringFault: The URL, a header or the credentials are invalid, or the step's barrier cannot guard the write.
         HttpOutcomeUnknownError: Anything else happened, or the request was refused after another write of this step.
         NotInStep: No step is running, and `effect` is not given.
         TypeError: An argument has the wrong type. Nothing was sent.
@@ -73,14 +87,16 @@ def send(
     _check_client(client)
     check(method, options)
     sending = _Call(client, method.upper(), url, options).run()
-    return sending if isinstance(client, httpx.AsyncClient) else run_sync(sending)
+    return sending if isinstance(client, classes("AsyncClient")) else run_sync(sending)
 
 
 def _check_client(client: object) -> None:
-    if isinstance(client, httpx.AsyncClient):
+    if isinstance(client, classes("AsyncClient")):
         return
-    if not isinstance(client, httpx.Client):
-        raise TypeError(f"the first argument must be an httpx.AsyncClient or httpx.Client, got {type(client)}")
+    if not isinstance(client, classes("Client")):
+        raise TypeError(
+            f"the first argument must be an httpx.AsyncClient or httpx.Client, or httpx2's, got {type(client)}"
+        )
     with suppress(RuntimeError):  # no loop is running, as required
         asyncio.get_running_loop()
         raise TypeError("an httpx.Client would block the event loop: use httpx.AsyncClient, or make the handler sync")
@@ -171,7 +187,9 @@ class _Call:
     def __init__(
         self, client: httpx.AsyncClient | httpx.Client, method: str, url: httpx.URL | str, options: SendOptions
     ) -> None:
+        url = str(url) if isinstance(url, classes("URL")) else url
         self._client, self._method, self._given_url, self._options = client, method, url, options
+        self._library = library_of(client)
         effect, name = options.get("effect"), options.get("name")
         self._scope = _StepScope(options) if effect is None else _EffectScope(effect)
         self._scope.writes.request_began(in_effect=effect is not None)
@@ -179,6 +197,7 @@ class _Call:
         self._what = method if self._url is None else describe(method, self._url, name)
         self._write: Write | None = None
         self._key: str | None = None
+        self._is_unsent = False  # an exception now would come from the client, before it sent anything
         self._state = State.NOT_DONE  # other calls see it when this one ends
         if not options.get("read_only", method in SAFE_METHODS):
             if options.get("key_header", KEY_HEADER) is not None:
@@ -194,15 +213,20 @@ class _Call:
         try:
             result = await self._attempt()
             refusal = result if isinstance(result, NotDone) else None
+        except Exception as error:
+            if self._is_unsent:
+                refusal = unsent(self._what, error)
+                self._scope.writes.unsent = (error, refusal)
+            raise
         finally:
             if self._write is not None:
                 self._write.state = self._state
             ignore = bool(self._options.get("ignore_database_writes"))
             self._scope.writes.request_ended(refusal, ignore_database_writes=ignore)
-        if isinstance(result, httpx.Response):
+        if not isinstance(result, BaseException):
             return result
         if isinstance(result, NotDone):
-            blocking = isinstance(self._client, httpx.Client)
+            blocking = isinstance(self._client, classes("Client"))
             result = self._scope.writes.doubt(result) or await self._scope.refuse(result, blocking=blocking)
         raise result
 
@@ -222,15 +246,26 @@ class _Call:
                 f"{self._what} was not sent: its idempotency key is older than key_lifetime, so the API could run it "
                 "a second time"
             )
+        return await self._exchange(self._url, timeout_s)
+
+    async def _exchange(self, url: httpx.URL, timeout_s: float | None) -> Result:
+        self._is_unsent = True
         exchange = _exchange.Exchange(
-            method=self._method, url=self._url, arguments=self._arguments(timeout_s), timeout_s=timeout_s, key=self._key
+            library=self._library,
+            succeeded=self._options.get("succeeded") or (),
+            method=self._method,
+            url=url,
+            arguments=self._arguments(timeout_s),
+            timeout_s=timeout_s,
+            key=self._key,
         )
         try:
             await _exchange.perform(self._client, exchange)
         finally:
-            self._state = State.UNKNOWN if exchange.began else State.NOT_DONE
-        if exchange.error is not None and not exchange.began and not isinstance(exchange.error, httpx.HTTPError):
-            raise exchange.error  # the caller's mistake, such as a body that is not JSON
+            self._is_unsent = exchange.is_unsent and not exchange.began
+            self._state = State.NOT_DONE if self._is_unsent else State.UNKNOWN
+        if exchange.error is not None and self._is_unsent and not isinstance(exchange.error, classes("HTTPError")):
+            raise exchange.error  # such as a body that is not JSON, or an OAuth client without a token
         classifier = Classifier(self._what, self._scope.direction, self._options, is_write=self._write is not None)
         result = classifier.classify(exchange)
         if not isinstance(result, HttpOutcomeUnknownError):
@@ -245,13 +280,13 @@ class _Call:
 
     def _arguments(self, timeout_s: float | None) -> dict[str, Any]:
         options = self._options
-        headers = httpx.Headers(self._scope.trace_headers())
-        headers.update(httpx.Headers(options.get("headers")))
+        headers = self._library.Headers(self._scope.trace_headers())
+        headers.update(header_pairs(options))
         if (key_header := options.get("key_header", KEY_HEADER)) and self._key:
             headers[key_header] = self._key
         if (deadline_header := options.get("deadline_header", DEADLINE_HEADER)) and timeout_s is not None:
             headers[deadline_header] = str(max(1, int(timeout_s * 1000)))
-        timeout = _capped(httpx.Timeout(options.get("timeout", self._client.timeout)), timeout_s)
+        timeout = _capped(self._library, options.get("timeout", self._client.timeout), timeout_s)
         arguments = {name: value for name, value in cast("dict[str, Any]", options).items() if name in HTTPX_OPTIONS}
         arguments.update(method=self._method, url=self._given_url, headers=headers, timeout=timeout)
         return arguments | {"follow_redirects": False}
@@ -261,12 +296,13 @@ def _absolute_url(client: httpx.AsyncClient | httpx.Client, url: httpx.URL | str
     try:
         absolute = client.build_request("GET", url).url
         is_valid = absolute.host and 0 <= (absolute.port or 0) < 1 << 16
-    except (httpx.InvalidURL, ValueError):  # ValueError: a host name that IDNA cannot encode
+    except (*classes("InvalidURL"), ValueError):  # ValueError: a host name that IDNA cannot encode
         return None
     return absolute if is_valid else None
 
 
-def _capped(timeout: httpx.Timeout, limit_s: float | None) -> httpx.Timeout:
+def _capped(library: Any, given: Any, limit_s: float | None) -> object:
+    timeout = library.Timeout(**given.as_dict()) if isinstance(given, classes("Timeout")) else library.Timeout(given)
     if limit_s is None:
         return timeout
 
@@ -274,7 +310,7 @@ def _capped(timeout: httpx.Timeout, limit_s: float | None) -> httpx.Timeout:
         return limit_s * share if own_s is None else min(own_s, limit_s * share)
 
     connect_s, pool_s = cap(timeout.connect, CONNECT_SHARE), cap(timeout.pool, CONNECT_SHARE)
-    return httpx.Timeout(connect=connect_s, pool=pool_s, read=cap(timeout.read), write=cap(timeout.write))
+    return library.Timeout(connect=connect_s, pool=pool_s, read=cap(timeout.read), write=cap(timeout.write))
 
 
 def _key_age(step: StepContext, *, of_action: bool) -> timedelta | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -13,11 +14,13 @@ from typing import TYPE_CHECKING
 from amends._inference.database_writes import DatabaseWrites
 from amends._inference.started_work import note_application
 from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
-from amends.participant.errors import NotDone, Rejected
+from amends.participant.errors import NotDone, Rejected, TryLater
 
 if TYPE_CHECKING:
     from amends._client.effect import Watch
     from amends.participant.context import CallState
+
+log = logging.getLogger("amends.http")
 
 MAX_SETTLE_S, SETTLE_POLL_S = 10.0, 0.02
 """A refusal waits for the step's other tasks and threads, for at most half of the time left."""
@@ -57,12 +60,15 @@ class Writes:
 
     Attributes:
         closed: The effect was reported as rejected, so nothing more may be sent.
+        unsent: The last error that a client raised before it sent anything, and the outcome that this proves. `send`
+            raises the error itself, so that the handler can catch it.
     """
 
     def __init__(self, watch: CallState | Watch, in_barrier: Callable[[], bool] = bool) -> None:
         self.closed, self._in_barrier = False, in_barrier
         # There is no record if the block itself imported `amends.http`. A new one reports that it has missed writes.
         self._database = (watch.database_writes or DatabaseWrites()) if watch.counts_database_writes else None
+        self.unsent: tuple[BaseException, NotDone] | None = None
         self._lock = threading.Lock()
         self._writes: list[Write] = []
         self._latest_by_key: dict[str | None, Write] = {}
@@ -159,6 +165,9 @@ class Writes:
             running = next((each for each in self._writes if each.state is State.RUNNING), None)
             if running is not None:
                 return HttpOutcomeUnknownError(f"the handler returned without awaiting {running.what}")
+        if self.unsent is not None and error is self.unsent[0]:
+            log.error("%s", self.unsent[1], exc_info=error)
+            error = self.unsent[1]
         is_promise = isinstance(error, Rejected) and error.sealed and not isinstance(error, HttpRejected)
         if isinstance(error, NotDone) and not is_promise:
             error = self.doubt(error) or self._review_database(error)
@@ -187,4 +196,6 @@ def _unknown(refusal: NotDone, why: str) -> HttpOutcomeUnknownError:
     reason = "" if rejection is None else f" ({rejection.reason})"
     error = HttpOutcomeUnknownError(f"{refusal}{reason}; the outcome is unknown, because {why}", response)
     error.rejection = rejection
+    if isinstance(refusal, TryLater):
+        error.retry_after = refusal.retry_after
     return error

@@ -43,7 +43,8 @@ def a_step(direction="action", *, timeout_s=30, attempt=1, age=timedelta(), **he
 class Caller:
     """Makes requests in a step, and returns each response or outcome."""
 
-    def __init__(self, is_async, url):
+    def __init__(self, is_async, url, library=httpx):
+        self.library = library
         self.is_async, self.settings = is_async, {"base_url": url, "trust_env": False, "verify": TLS}
 
     def __call__(self, step=None, method="POST", url="/secret-path?token=secret-query", **options):
@@ -53,7 +54,7 @@ class Caller:
         with step_context(step or a_step()):
             if self.is_async:
                 return asyncio.run(self._send_async(requests))
-            with httpx.Client(**self.settings) as client:
+            with self.library.Client(**self.settings) as client:
                 return [self._send_sync(client, *request) for request in requests]
 
     def hook(self, function):
@@ -63,11 +64,12 @@ class Caller:
         return run if self.is_async else function
 
     def transport(self, **options):
-        return (httpx.AsyncHTTPTransport if self.is_async else httpx.HTTPTransport)(verify=TLS, **options)
+        transport = self.library.AsyncHTTPTransport if self.is_async else self.library.HTTPTransport
+        return transport(verify=TLS, **options)
 
     async def _send_async(self, requests):
         results = []
-        async with httpx.AsyncClient(**self.settings) as client:
+        async with self.library.AsyncClient(**self.settings) as client:
             for method, url, options in requests:
                 try:
                     results.append(await send(client, method, url, **options))
@@ -99,7 +101,7 @@ def test_status_table(call, api, direction):
         OK: (200, 201),
         TryLater: (429,),
         HttpRejected: (422,),
-        WiringFault: (401, 403, 407),
+        WiringFault: (401, 403, 407, 511),
         UNKNOWN: (202, 302, 303, 307, 400, 404, 408, 409, 410, 500, 503),
     }
     call.settings["follow_redirects"] = True
@@ -131,7 +133,6 @@ def test_listed_status_is_a_rejection_whatever_the_body(call, api, behavior):
 def test_broken_answer_is_unknown(call, api):
     api.script += [reset, garbage, reply(200, Content_Encoding="gzip"), reply(200, Content_Length="999")]
     assert [type(call()) for _ in range(4)] == [UNKNOWN] * 4
-    assert type(call(headers={"Authorization": "secret-token\n"})) is UNKNOWN
 
 
 @pytest.mark.slow
@@ -338,6 +339,10 @@ def test_transport_does_not_resend(call, api, first, outcome):
         ({"rejected": {422: ""}}, "needs a reason"),
         ({"rejected": {422}}, "statuses with reasons"),
         ({"rejected": asyncio.sleep}, "sync function"),
+        *(({"succeeded": {status}}, "cannot prove a success") for status in (100, 404, 429, 500)),
+        ({"succeeded": 202}, "succeeded must be"),
+        ({"succeeded": ["202"]}, "in succeeded must be integers"),
+        ({"succeeded": {422}, "rejected": SOLD_OUT}, "in both"),
         ({"sealed": True}, "sealed must be"),
         ({"sealed": [500]}, "only a 4xx"),
         ({"sealed": [422], "name": "a"}, "whole step"),

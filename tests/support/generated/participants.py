@@ -23,6 +23,7 @@ from tests.support.generated.scenario import EXACT_GUARDS, UNGUARDED
 
 TENANT_HEADER = "x-tenant"
 _REFUSING_API = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(402)))
+_ACCEPTING_API = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(202)))
 
 
 @dataclass
@@ -338,11 +339,14 @@ def service_of(database, guard, *, declares=False):
     def function(name, body, *parameters, returns):
         async def run_async(*arguments):
             try:
-                return body(*arguments)
+                response = body(*arguments)
             except Rejected as refusal:
                 if declares and refusal.reason == "SCRIPTED" and body == handlers.do:
                     await send_refused_request()
                 raise
+            if declares:
+                await send(_ACCEPTING_API, "POST", "http://127.0.0.1", succeeded={202}, read_only=True)
+            return response
 
         def run_sync(*arguments):
             return body(*arguments)

@@ -22,6 +22,9 @@ _NOT_SENT_BY_LIBRARIES = frozenset(
         "httpx.ConnectError",
         "httpx.ConnectTimeout",
         "httpx.PoolTimeout",
+        "httpx2.ConnectError",
+        "httpx2.ConnectTimeout",
+        "httpx2.PoolTimeout",
         "requests.exceptions.ConnectTimeout",
         "aiohttp.client_exceptions.ClientConnectorError",
     }
