@@ -50,7 +50,8 @@ if TYPE_CHECKING:
 TASK_KEY, CHECKPOINT_MAP_KEY = "langgraph_checkpoint_ns", "checkpoint_map"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
 INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
-NO_WRITES_CHANNEL = "__no_writes__"
+NO_WRITES_CHANNEL, ERROR_CHANNEL = "__no_writes__", "__error__"
+DELTA_COUNTERS_KEY = "counters_since_delta_snapshot"
 SUBGRAPH_COUNTER, CALL_COUNTER = "subgraph_counter", "call_counter"
 RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
 CHECKPOINTER_KEY, DURABILITY_KEY = "__pregel_checkpointer", "__pregel_durability"
@@ -313,6 +314,18 @@ def waiting_tasks(checkpoint: CheckpointTuple) -> set[str]:
     """Return the ids of the tasks that an `interrupt()` has paused, and of those that wait for their error handler."""
     writes = checkpoint.pending_writes or ()
     return {task_id for task_id, channel, _ in writes if channel in (INTERRUPT_CHANNEL, HANDLED_CHANNEL)}
+
+
+def has_stopped_task(checkpoint: CheckpointTuple) -> bool:
+    """Whether a task has failed or paused at a checkpoint."""
+    return any(channel in (ERROR_CHANNEL, INTERRUPT_CHANNEL) for _, channel, _ in checkpoint.pending_writes or ())
+
+
+def fork_metadata(checkpoint: CheckpointTuple | None) -> dict[str, object]:
+    """Return the metadata for a copy of a checkpoint, or of an empty thread."""
+    kept = checkpoint.metadata.items() if checkpoint else ()
+    empty: dict[str, object] = {"source": "fork", "step": -2, "parents": {}}
+    return empty | {k: v for k, v in kept if k in ("step", DELTA_COUNTERS_KEY)}
 
 
 def empty_tasks(checkpoint: CheckpointTuple) -> set[str]:

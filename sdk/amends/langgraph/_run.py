@@ -50,7 +50,7 @@ class GraphRun:
     Attributes:
         saga_id: The id of the saga.
         outcome: How the saga ended, or None while the graph is paused.
-        values: The graph's latest state. A rollback does not change it.
+        values: The graph's latest state. After a rollback, it is that of the failed run.
         interrupts: The questions of a paused graph. A static breakpoint has none.
         error: The exception that caused the rollback, if this run saw one.
     """
@@ -138,7 +138,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
     )
     async with invocation.turn(client, wait_timeout), GraphSaga(attached, invocation.thread) as saga:
         ending = _Ending(sorted({*required_steps, *await invocation.remembered(REQUIRED_KEY)}), pivot, then)
-        return await _run(saga, invocation, ending)
+        return await _run(client, saga, invocation, ending)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,8 +152,10 @@ class _Ending:
         return [option for option, value in (("pivot", self.pivot), ("then", self.then)) if value is not None]
 
 
-async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> GraphRun:
+async def _run(client: SagaClient, saga: GraphSaga, invocation: Invocation, ending: _Ending) -> GraphRun:
     await invocation.check_saga(saga.found)
+    if is_open(saga.found):
+        await invocation.restore(client)
     error = None
     if not is_open(saga.found):
         await saga.settle()

@@ -141,11 +141,7 @@ async def test_new_saga_does_not_inherit_a_waiting_join_or_deferred_node(shop, c
     graph = builder.add_node("pay", buys("cup"), defer=defer).add_edge(sources, "pay").compile(shop.saver)
     await shop.start(graph)
     await shop.run(graph, YES)
-    if check is fails:
-        with pytest.raises(GraphRunError, match="use a new thread_id"):
-            await shop.start(graph, saga_id="second")
-    else:
-        assert (await shop.start(graph, saga_id="second")).status == "paused"
+    assert ((await shop.start(graph, saga_id="second")).status, shop.names("second")) == ("paused", [])
 
 
 @pytest.mark.parametrize("nested", [False, True])

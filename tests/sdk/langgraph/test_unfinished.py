@@ -286,11 +286,7 @@ async def test_new_saga_does_not_inherit_a_join_of_a_subgraph(shop, check, sourc
 
     await shop.start(graph := shop.chain(node))
     await shop.run(graph, YES)
-    if check is fails:
-        with pytest.raises(GraphRunError, match="use a new thread_id"):
-            await shop.start(graph, saga_id="second")
-    else:
-        assert (await shop.start(graph, saga_id="second")).status == "paused"
+    assert ((await shop.start(graph, saga_id="second")).status, shop.names("second")) == ("paused", [])
 
 
 @pytest.mark.parametrize(

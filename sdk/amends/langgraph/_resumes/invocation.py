@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import uuid4
 
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables.config import merge_configs
-from langgraph.channels import UntrackedValue
+from langgraph.channels import LastValue, UntrackedValue
 from langgraph.errors import is_invalid_resume
 from langgraph.pregel import Pregel
 from langgraph.types import Command
@@ -44,6 +45,8 @@ from amends.langgraph._thread.checkpoints import (
     next_superstep,
     recorded,
 )
+from amends.langgraph._thread.restores import restore
+from amends.v1.saga_pb2 import Saga
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable
@@ -54,12 +57,12 @@ if TYPE_CHECKING:
     from langgraph.types import Interrupt, StateSnapshot
 
     from amends._client.client import SagaClient
-    from amends.v1.saga_pb2 import Saga
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
 RETURNED_NOTE, ADDRESSED_NOTE = "amends_returned", "amends_addressed"
 INPUT_KEY, REMEMBERED_NOTE = "amends_input", "amends_remembered"
+ROLLBACK_STATES = (Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATED, Saga.STATE_COMPENSATION_FAILED)
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
 
 
@@ -160,11 +163,20 @@ class Invocation:
         run_id = self._merged.get("metadata", {}).get("run_id", address.get("run_id"))
         if run_id is not None and owner != self._saga_id and str(run_id) == recorded(latest, "run_id"):
             raise GraphRunError("LangGraph would ignore the input of a run with the last one's run_id; use a new one")
-        if latest is not None and owner != self._saga_id and (waiting := await self._leftovers(owner)):
+        waiting = await self._leftovers(owner) if latest is not None and owner != self._saga_id else []
+        if waiting and not (owner and await self._has_rolled_back(client, owner)):
             raise GraphRunError(
                 f"an earlier run on thread {thread.id!r} has left a join or a deferred node waiting "
                 f"({', '.join(waiting)}), which this saga would inherit; use a new thread_id"
             )
+
+    async def _has_rolled_back(self, client: SagaClient, saga_id: str) -> bool:
+        """If the coordinator has forgotten the saga, its notes show whether a commit began."""
+        try:
+            saga = await client.get(saga_id)
+        except SagaNotFoundError:
+            return not await Thread(self.thread.saver, self._merged, saga_id).notes(FINAL_NOTE)
+        return saga.state in ROLLBACK_STATES or (saga.abort_requested and not saga.point_of_no_return_passed)
 
     async def _is_late_repeat(self, latest: RunnableConfig) -> bool:
         """Whether the call's `checkpoint_id` was the latest at its first try and no longer is. Refuse any other one."""
@@ -247,6 +259,13 @@ class Invocation:
                 f"saga {self._saga_id!r} was begun with another thread or input; "
                 "resume it on its thread with a Command or None, or use a new saga_id"
             )
+
+    async def restore(self, client: SagaClient) -> None:
+        """Remove the work of sagas that have rolled back from the state with which a new saga starts."""
+        if self.is_new:
+            channels = cast("Any", self._graph).channels  # an edit of a key with a reducer includes the undone work
+            keys = [key for key in self._graph.stream_channels_list if isinstance(channels[key], LastValue)]
+            await restore(self.thread, partial(self._has_rolled_back, client), keys)
 
     async def prepare(self) -> None:
         """Turn the input for a thread that already runs this saga into one that is safe to repeat."""

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from langgraph.checkpoint.base import CheckpointTuple
 
 SAGA_KEY, FINAL_NOTE = "amends_saga_id", "amends_final"
+UNDONE_KEY = "amends_undone_saga_id"
+"""Names the saga whose checkpoints a fork has left behind."""
 TAKEN_OVER = "another run has taken over the thread"
 MAX_EXACT_FLOAT = 2**53
 
@@ -120,6 +122,8 @@ class Thread:
         namespace = parent.get("configurable", {}).get("checkpoint_ns", "")
         head = None if ":" in namespace else await self.get(namespace)  # no other saga has a namespace with a task id
         if head is not None and head.checkpoint["id"] != checkpoint_of(parent):
+            if recorded(head, UNDONE_KEY) == self._saga_id:
+                raise GraphRunError(TAKEN_OVER)
             inputs = [each async for each in self.saver.alist(self.at(), filter={"source": "input"}, limit=1)]
             if any(recorded(each, SAGA_KEY) != self._saga_id for each in inputs) and await self.inputs():
                 raise GraphRunError(TAKEN_OVER)
