@@ -60,10 +60,17 @@ class Records:
 
     def __init__(self) -> None:
         self._records: dict[str, list[Record]] = {}
+        # These indexes keep the checks of each step and superstep from reading every record.
+        self._steps, self._taken = set[str](), set[tuple[str, int]]()
+        self._may_be_unfinished: dict[str, None] = {}
 
     def add(self, record: Record) -> None:
         if record not in (known := self._records.setdefault(record.task, [])):
+            self._steps.update(record.steps)
+            self._taken.update(record.children.items())
             known.append(record)
+            if record.unfinished or record.calls:
+                self._may_be_unfinished[record.task] = None
 
     def ran_after(self, namespace: str, superstep: int) -> dict[str, str]:
         """Return the names of a subgraph's nodes that have ended in this superstep or a later one, by task id."""
@@ -78,10 +85,9 @@ class Records:
 
     def unfinished(self, before: float) -> Iterator[str]:
         """Yield the reasons in the records that no other has taken over, up to a superstep of the root graph."""
-        records = self._records.copy()
-        taken = {child for each in records.values() for record in each for child in record.children.items()}
-        for record in (each for task in records for each in self.last(task)):
-            if record.arguments is None and record.supersteps[0] < before and (record.task, record.number) not in taken:
+        for record in (each for task in self._may_be_unfinished.copy() for each in self.last(task)):
+            is_taken = (record.task, record.number) in self._taken
+            if record.arguments is None and record.supersteps[0] < before and not is_taken:
                 yield from self.reasons(record)
 
     def reasons(self, record: Record) -> Iterator[str]:
@@ -94,9 +100,8 @@ class Records:
 
     def finished_with(self, step: str) -> set[str]:
         """Return the tasks that have succeeded and claim a step."""
-        return {
-            task for task in self._records.copy() if step in self.claimed_by(task) and not self.last(task)[0].failed
-        }
+        tasks = self._records.copy() if step in self._steps else ()
+        return {task for task in tasks if step in self.claimed_by(task) and not self.last(task)[0].failed}
 
     def finished_calls(self, calls: dict[str, str], step: str) -> set[str]:
         """Return the `@task` calls among `calls` that have succeeded and claim a step."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
@@ -32,7 +33,7 @@ class RunState:
     Attributes:
         attempts: The attempt in which each runnable or tool runs, by run id.
         errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
-        notes: Whether the checkpointer has each note, by kind and value.
+        notes: The kind and value of each note.
     """
 
     def __init__(self, thread: Thread, on_note: Callable[[], None]) -> None:
@@ -42,7 +43,9 @@ class RunState:
         self.attempts: dict[UUID | None, Attempt] = {}
         self.tool_calls: dict[UUID | None, ToolCall] = {}
         self.errors: dict[str, GraphRunError] = {}
-        self.notes: dict[tuple[str, tuple[object, ...]], bool] = {}
+        self.notes = set[tuple[str, tuple[object, ...]]]()
+        self._by_kind: dict[str, dict[tuple[object, ...], None]] = {}
+        self._unstored = deque[tuple[str, tuple[object, ...]]]()
 
     def enter(self, run_id: UUID, parent: UUID | None, attempt: Attempt | None, own: ToolCall | None = None) -> None:
         """Add a run to its attempt. It belongs to its parent's tool call, unless it has its `own`."""
@@ -67,15 +70,23 @@ class RunState:
             return uuid4().hex  # nothing shows that it equals another value
 
     def note(self, kind: str, *value: object) -> None:
-        if not self.notes.setdefault((kind, value), False):
+        if (kind, value) not in self.notes:
+            self._unstored.append((kind, value))
+            self._add(kind, value)
+        if (kind, value) in self._unstored.copy():
             self._on_note()
 
+    def _add(self, kind: str, value: tuple[object, ...]) -> None:
+        self._by_kind.setdefault(kind, {})[value] = None
+        self.notes.add((kind, value))
+
     def noted(self, kind: str) -> list[tuple[Any, ...]]:
-        return [value for each, value in self.notes.copy() if each == kind]
+        return list(self._by_kind.get(kind, ()))
 
     async def recall_notes(self) -> None:
         for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE, RETRIED_NOTE, TRIES_NOTE):
-            self.notes |= {(kind, tuple(value)): True for value in await self.thread.notes(kind)}
+            for value in await self.thread.notes(kind):
+                self._add(kind, tuple(value))
 
     async def store_notes(self) -> None:
         """Store the questions, the plain answers that nodes gave, and the supersteps that subgraphs have entered.
@@ -83,6 +94,7 @@ class RunState:
         A crash at any other superstep may have come at a breakpoint.
         """
         async with self._storing_notes:  # otherwise each parallel task would store the notes of all the others
-            for kind, value in [note for note, stored in self.notes.copy().items() if not stored]:
+            while self._unstored:
+                kind, value = self._unstored[0]
                 await self.thread.note(kind, str(value), list(value))
-                self.notes[kind, value] = True
+                self._unstored.popleft()

@@ -34,10 +34,14 @@ class StepClaims:
         self._holders: dict[str, set[UUID | None]] = {}
         self._paths: dict[str, list[Position]] = {}
         self._requesters: dict[str, set[str]] = {}
+        self._first_reads: dict[str, str] = {}
+        self._has_ended = False
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
         await self._state.recall_notes()
+        self._first_reads = dict(await self._thread.notes(READ_NOTE))
+        self._has_ended = bool(await self._thread.notes(COMMIT_NOTE))  # a stored note may have no end mark
         for step, path in await self._read():
             self.lost.discard(step)
             if step in effects:
@@ -70,8 +74,10 @@ class StepClaims:
 
     async def name_read(self, step: str, key: str) -> str:
         """Return the name for a read-only call. Each call after the first gets a suffix, so that it reads again."""
+        if self._first_reads.setdefault(step, key) != key:
+            return f"{step[:47]}_{self._state.digest(key)}"
         await self._thread.note(READ_NOTE, step, [step, key])
-        return step if [step, key] in await self._thread.notes(READ_NOTE) else f"{step[:47]}_{self._state.digest(key)}"
+        return step
 
     async def request(self, step: str) -> Attempt:
         """Record that the current task is about to request a step."""
@@ -87,7 +93,8 @@ class StepClaims:
         self.lost.discard(step)
         self._state.writes.check()
         await self._thread.note(STEP_NOTE, f"{step} {places}", [step, places])
-        if any(step not in claimed for claimed in await self._thread.notes(COMMIT_NOTE)):
+        has_ended = self._has_ended or await self._thread.has_end_mark()
+        if has_ended and any(step not in claimed for claimed in await self._thread.notes(COMMIT_NOTE)):
             raise GraphRunError(f"another run has ended the graph without step {step!r}")
         return attempt
 
@@ -107,11 +114,12 @@ class StepClaims:
     async def unclaimed(self, checkpoint_id: str) -> tuple[set[str], set[str]]:
         """Return the requested steps that the final checkpoint does not claim, and those of them that may be in flight.
 
-        A request stores its note and then looks for the commit's note. The commit does the opposite. So a concurrent
+        A request stores its note and then looks for the commit's mark. The commit does the opposite. So a concurrent
         run cannot add a step between this check and the commit.
         """
         claimed = await self._claims_of("", checkpoint_id)
         await self._thread.note(COMMIT_NOTE, checkpoint_id, sorted(claimed))
+        await self._thread.mark_end()
         steps = {step for step, _ in await self._read()} - claimed
         return steps, steps - self._unsent
 

@@ -1,7 +1,8 @@
 """What the adapter reads from a LangGraph thread, and the notes that it keeps there.
 
 Checkpoint metadata names the saga. A note is a pending write under a task id that no task has, which LangGraph stores
-and otherwise ignores. Notes are kept with the checkpoint of the saga's input, where every fork finds them.
+and otherwise ignores. Notes are kept with the checkpoint of the saga's input, where every fork finds them. A
+checkpointer can only load all of them at once, so a step reads none.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast, get_args
-from uuid import NAMESPACE_OID, uuid5
+from uuid import NAMESPACE_OID, UUID, uuid5
 
 from google.protobuf.message import Message
 from langchain_core.messages import BaseMessage
 from langchain_core.tools import BaseTool
-from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from pydantic import BaseModel
 
@@ -50,6 +51,10 @@ class Thread:
             raise GraphRunError('config needs {"configurable": {"thread_id": ...}}')
         self.id, self._saga_id = str(thread_id), saga_id
         self._input: RunnableConfig | None = None
+        self._message_digests: dict[tuple[str, bytes], str] = {}
+        self._parents: dict[tuple[str, str | None], str | None] = {}
+        """The parent of each superstep's checkpoint that `unknown_nodes` has loaded, by namespace and id."""
+        self._end_namespace = f"amends_end:{uuid5(NAMESPACE_OID, saga_id)}"
 
     def at(self, checkpoint_id: str | None = None, namespace: str = "") -> RunnableConfig:
         """Return the config of a checkpoint. The default is the root graph's latest."""
@@ -67,6 +72,14 @@ class Thread:
             classes: False hashes models and dataclasses as dicts of their fields.
             stored: False also accepts tools and protobuf messages, for arguments that LangGraph does not store.
         """
+        if classes and isinstance(value, BaseMessage):  # each superstep hashes the whole conversation again
+            with suppress(TypeError):
+                if (key := self._serde.dumps_typed(value)) not in self._message_digests:
+                    self._message_digests[key] = self._digest(value, classes=classes, stored=stored)
+                return self._message_digests[key]
+        return self._digest(value, classes=classes, stored=stored)
+
+    def _digest(self, value: object, *, classes: bool, stored: bool) -> str:
         item: Any = value
         attributes: object = None
         digest = partial(self.digest, classes=classes, stored=stored)
@@ -152,7 +165,8 @@ class Thread:
                 writes = (channel for _, channel, _ in each.pending_writes or ())
                 routed.update((namespace, node) for node in routed_nodes(writes))
             if each.metadata.get("source") == "loop":
-                passed.add(checkpoint_of(each.parent_config or {}))
+                passed.add(parent := checkpoint_of(each.parent_config or {}))
+                self._parents[namespace, each.checkpoint["id"]] = parent
         return {node for _, node in routed - known}
 
     async def lineage(self, namespace: str = "", checkpoint_id: str | None = None) -> AsyncIterator[CheckpointTuple]:
@@ -174,6 +188,8 @@ class Thread:
     async def restarted_nodes(self, namespace: str, checkpoint_id: str) -> dict[str, set[str]]:
         """Map a checkpoint and each ancestor to its nodes that `update_state` has scheduled again."""
         found, nodes = dict[str, set[str]](), set[str]()
+        while parent := self._parents.get((namespace, checkpoint_id)):
+            found[checkpoint_id], checkpoint_id = nodes, parent
         async for each in self.lineage(namespace, checkpoint_id):
             found[each.checkpoint["id"]] = nodes
             is_edit = each.metadata.get("source") == "update"
@@ -199,6 +215,16 @@ class Thread:
     async def notes(self, kind: str) -> list[Any]:
         writes = (write for each in await self.inputs() for write in each.pending_writes or ())
         return [value for _, channel, value in writes if channel == kind]
+
+    async def mark_end(self) -> None:
+        """Record that a run has ended the graph. The mark is an empty checkpoint in a namespace that no graph has."""
+        mark = empty_checkpoint()
+        mark["id"] = str(UUID(int=0))  # it is never the thread's latest checkpoint
+        await self.saver.aput(self.at(None, self._end_namespace), mark, {"source": "fork", "step": -1}, {})
+
+    async def has_end_mark(self) -> bool:
+        """Unlike `notes`, this does not get slower with each step."""
+        return await self.get(self._end_namespace) is not None
 
 
 def _declares_class(annotation: object) -> bool:
