@@ -18,7 +18,7 @@ from google.adk.agents.context import Context
 from google.adk.agents.invocation_context import InvocationContext
 from google.adk.events import Event, EventActions
 from google.genai import types
-from pydantic import Field, ValidationError
+from pydantic import Field, PrivateAttr, ValidationError
 
 from amends._client.client import SagaClient
 from amends._client.handle import rollback_error
@@ -50,11 +50,11 @@ from amends.adk._records.keys import CLOSED, CONTINUES, GIVEN, IN_SAGA, LAYOUT, 
 from amends.adk._records.steps import Steps, read_saga, slug
 from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.adk._repairs.resume import load_invocation, reload_session
-from amends.adk._repairs.routing import hand_over, other_asker
+from amends.adk._repairs.routing import hand_over, other_asker, prepare_router
 from amends.adk._replay.own_steps import hide_records, judge_skipped, record_result, step_claimed, step_requested
 from amends.adk._restarts.reruns import ADVICE
 from amends.adk._run import CURRENT, Run, labels_of, new_event
-from amends.adk._stale_input import FreshState, output_keys
+from amends.adk._stale_input import FreshState, asks_for_approval, output_keys
 from amends.errors import (
     AmendsError,
     DefinitionError,
@@ -126,6 +126,7 @@ class SagaSequence(NodeAgent):
     """Makes a `Workflow` run this node again after an answer. A sequence cannot pause without it."""
     wait_for_output: bool = True
     """Keeps a `Workflow` from taking a paused or interrupted sequence for a finished one."""
+    _is_clone: bool = PrivateAttr(default=False)
 
     def model_post_init(self, context: Any, /) -> None:
         """Adopt the agents that follow the outcome, and check the stages."""
@@ -151,7 +152,14 @@ class SagaSequence(NodeAgent):
         copies = {name: [each.clone() for each in agents] for name, agents in lists.items()}
         copied = super().clone({**copies, **(update or {})})
         copied._adopt()  # noqa: SLF001 - same class
+        copied._is_clone = True  # noqa: SLF001 - same class
         return copied
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Prepare the router of a clone. ADK clones a router to run it as a node, so the user's own stays unchanged."""
+        super().__setattr__(name, value)
+        if name == "parent_agent" and self._is_clone:
+            prepare_router(value)
 
     def _adopt(self) -> None:
         link = Link(name=self.name)
@@ -447,7 +455,8 @@ class SagaSequence(NodeAgent):
         run.known = place.known
         run.steps.record_with(partial(record_result, run))
         run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
-        if reason := place.refusal or (place.doubt and await check_guess(run, place.doubt)):
+        unanswerable = place.router_problem() if record is None and asks_for_approval(run.agents) else ""
+        if reason := place.refusal or unanswerable or (place.doubt and await check_guess(run, place.doubt)):
             await run.fail(reason)
             return
         async with aclosing(self._run_phase(run, place)) as events:

@@ -60,6 +60,10 @@ def output_keys(agents: Iterable[BaseAgent]) -> set[str]:
     return {key for each in _writers(agents) if (key := getattr(each, "output_key", None))}
 
 
+def asks_for_approval(agents: Iterable[BaseAgent]) -> bool:
+    return any(getattr(each, "require_confirmation", False) for each in _writers(agents))
+
+
 def instruction_keys(agents: Iterable[BaseAgent]) -> set[str]:
     """Return the state keys that the instructions of these agents and of all agents below them name."""
     return {key for each in _writers(agents) for key in _placeholders(each)}

@@ -155,3 +155,54 @@ async def test_replayed_transfer_of_a_workflow_node_continues_its_saga(chat, bet
         await chat.answer(number, confirmed=confirmed)
     done = [each.replace("-", "undo ") for each in expected.split() if each != "rejected"]
     assert (effects, len(set(chat.values("saga_id")))) == ([*done, "survey"], 1)
+
+
+def single_turn_app(chat, order, place, *between):
+    """Return an app in which code runs after a single-turn router, and records the status that it sees."""
+
+    def after(ctx):
+        effects.append(ctx.state["saga_status"])
+
+    order.coordinator = chat.rehearsal.client  # ADK copies the agents below the router.
+    for parent in between:
+        order = parent(order)
+    desk = router(order)
+    if place == "workflow":
+        return Workflow(name="flow", edges=[("START", desk, after)])
+    desk.mode = "single_turn"
+    top = LlmAgent(name="top", model=Model(calls=[("router", {"request": "go"})]), sub_agents=[desk])
+    top.after_tool_callback = lambda tool, args, tool_context, tool_response: after(tool_context)
+    return top
+
+
+QUESTIONS = {
+    "one by one": lambda: [ParallelAgent(name="both", sub_agents=[asking("b"), asking("c")])],
+    "tool calls": lambda: [agent("clerk", [("confirm", {"name": each}) for each in "bc"])],
+    "double click": lambda: [asking("b"), asking("c")],
+}
+
+
+@pytest.mark.parametrize("place", ["workflow", "sub-agent"])
+@pytest.mark.parametrize("questions", QUESTIONS)
+@pytest.mark.parametrize("confirmed", [True, False])
+@rehearsed
+async def test_code_after_a_single_turn_router_waits_for_every_answer(chat, place, questions, confirmed):
+    order = chat.sequence(stage("a"), *QUESTIONS[questions]())
+    await chat.start(single_turn_app(chat, order, place), True)
+    for _ in range(2 if questions == "double click" else 1):
+        await chat.answer(0)
+        assert effects == ["a", "b"]
+    await chat.answer(1, confirmed=confirmed)
+    assert effects[2:] == (["c", "committed"] if confirmed else ["undo b", "undo a", "compensated"])
+    assert (len(set(chat.values("saga_id"))), order.parent_agent.before_agent_callback) == (1, None)
+
+
+@pytest.mark.parametrize("place", ["workflow", "sub-agent"])
+@pytest.mark.parametrize("last", ["stage", "tool", "no approval"])
+@rehearsed
+async def test_approval_behind_two_transfers_of_a_single_turn_router_is_refused_before_any_step(chat, place, last):
+    agents = {"stage": asking("b"), "tool": agent("clerk", ("confirm", {"name": "b"})), "no approval": stage("b")}
+    order = chat.sequence(stage("a"), agents[last])
+    _, reason = await chat.start(single_turn_app(chat, order, place, lambda each: router(each, name="desk")), True)
+    expected = (["a", "b", "committed"], False) if last == "no approval" else (["compensated"], True)
+    assert (effects, 'give router mode="chat"' in reason) == expected

@@ -92,7 +92,7 @@ class SagaTool(BaseTool):
     ) -> None:
         super().__init__(name=action.name, description=description)
         self.action, self.output_key, self.abort_on_rejection = action, output_key, abort_on_rejection
-        self._require_confirmation, self._repeatable = require_confirmation, repeatable
+        self.require_confirmation, self._repeatable = require_confirmation, repeatable
 
     def _get_declaration(self) -> types.FunctionDeclaration:
         """Implement ADK's hook for subclasses of `BaseTool`."""
@@ -101,7 +101,7 @@ class SagaTool(BaseTool):
 
     async def check_require_confirmation(self, args: dict[str, Any], tool_context: ToolContext) -> bool:
         """Accept an answer, but leave the asking to `run_async`: nobody should approve an invalid or repeated call."""
-        if not self._require_confirmation or tool_context.tool_confirmation is not None:
+        if not self.require_confirmation or tool_context.tool_confirmation is not None:
             return False
         calls = tool_calls(tool_context.session.events)
         return next((each.blocked for each in reversed(calls) if each.call.id == tool_context.function_call_id), False)
@@ -131,7 +131,7 @@ class SagaTool(BaseTool):
                 raise declined(self.name)
             _check_retry(request)
             note_replay(run, request)
-            is_approved = bool(confirmation) or not self._require_confirmation
+            is_approved = bool(confirmation) or not self.require_confirmation
             if not (result := await reuse_step(run, request)):
                 check_repeat(run, request)
                 result = await run.steps.run(request, is_approved=is_approved)
@@ -177,7 +177,7 @@ class SagaTool(BaseTool):
         message, responses = self.action.arguments.parse(arguments), current_run().steps.responses()
         others = (each for step, each in responses.items() if step.rpartition("_")[0] != slug(self.name))
         check_request(self.action.method.request, message, [arguments], hidden_in(others))
-        if not (self._require_confirmation and context.tool_confirmation):
+        if not (self.require_confirmation and context.tool_confirmation):
             return message
         calls = (each for each in reversed(tool_calls(context.session.events)) if each.event.branch == context.branch)
         questions = (each.call for each in calls if each.target and each.target.call.id == context.function_call_id)

@@ -181,6 +181,19 @@ class Place:
         node = self._node if self._path else self._sequence if self._ctx.node_path else None
         if node is not None and not node.rerun_on_resume:
             return f"the node {node.name} lacks rerun_on_resume=True"
+        return self.router_problem()
+
+    def router_problem(self) -> str:
+        """Return a reason if the sequence runs inside a single-turn router that cannot bring it an answer."""
+        router = self._node
+        if self.is_node or not isinstance(router, LlmAgent) or router.mode != "single_turn":
+            return ""
+        between = [*takewhile(lambda each: each is not router, ancestors(self._sequence))]
+        if any(router.parent_agent or isinstance(each, LlmAgent) for each in between):
+            return (
+                f"ADK cannot resume {self._sequence.name} through {between[-1].name} under the single-turn agent "
+                f'{router.name}: give {router.name} mode="chat"'
+            )
         return ""
 
     def enter(self) -> Record | None:

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from itertools import takewhile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
+from google.adk.agents.base_agent import BaseAgent, BaseAgentState
 from google.adk.agents.llm_agent import LlmAgent
 
 from amends.adk._records.history import active_events, ancestors, descendants, is_sequence, is_within, records
 
 if TYPE_CHECKING:
-    from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
@@ -89,6 +89,24 @@ def _asker(root: BaseAgent, events: list[Event], call: Event) -> tuple[BaseAgent
                 return sequence, record.start.branch
     namesakes = (each for each in descendants([root]) if each.name == call.author)
     return next(((each, call.branch) for each in namesakes if not _is_in_sequence(each)), None)
+
+
+def prepare_router(router: object) -> None:
+    """Add `_return_to_saga` to a sequence's parent, if ADK may run that agent in single-turn mode."""
+    if not isinstance(router, LlmAgent) or router.mode not in (None, "single_turn"):
+        return
+    if _return_to_saga not in (callbacks := router.canonical_before_agent_callbacks):
+        router.before_agent_callback = [_return_to_saga, *callbacks]
+
+
+def _return_to_saga(callback_context: Context) -> None:
+    """Make a restarted single-turn router repeat its transfer. Otherwise it asks its model again, and ends."""
+    ctx = callback_context.get_invocation_context()
+    router, events = cast("LlmAgent", ctx.agent), _invocation(ctx)
+    sagas = (each for sequence in filter(is_sequence, router.sub_agents) for each in records(events, sequence.name))
+    places = ((each.start.node_info.path, each.start.branch) for each in sagas if not each.ended)
+    if ctx.is_resumable and router.mode == "single_turn" and (ctx.node_path, ctx.branch) in places:
+        ctx.set_agent_state(router.name, agent_state=BaseAgentState())
 
 
 def misrouted_answer(sequence: BaseAgent, author: str) -> str:
