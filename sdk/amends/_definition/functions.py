@@ -315,6 +315,10 @@ class FunctionStep(Generic[Req, Res]):
             raise DefinitionError(f"{function.__name__} is a method, so its step {self.name} must be a method too")
         return parameters, result
 
+    def __deepcopy__(self, _memo: object) -> FunctionStep[Req, Res]:
+        """Share the step, as `deepcopy` shares a function."""
+        return self
+
     def __repr__(self) -> str:
         return f"<function step {self.service.name}/{self.rpc}>"
 

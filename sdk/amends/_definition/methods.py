@@ -60,6 +60,10 @@ class Method(Generic[P, Req, Res]):
         """This method. A `FunctionStep` has the same property, so that an argument can be either."""
         return cast("Method[..., Req, Res]", self)
 
+    def __deepcopy__(self, _memo: object) -> Method[P, Req, Res]:
+        """Share the method, which never changes. Its protobuf descriptor cannot be copied."""
+        return self
+
     def default_compensation(self, step: str) -> saga_definition_pb2.Call | None:
         """Return the compensation call of a function step, whose bindings an annotation cannot express."""
         compensation = self.compensation

@@ -11,6 +11,7 @@ The private parts import only downwards in this list:
 * `_run`: what a sequence shares with its agents and tools.
 * `_caller_state`: the state that each saga began with.
 * `_restarts`: infers what restarted code has repeated or skipped.
+* `_self_check`: tests `_internals` against the installed ADK.
 * `_records`: session events, step names and stored responses.
 * `_payloads`: JSON for models, and secrets.
 * `_internals`: private ADK names, patches of ADK and matched ADK texts.

@@ -1,18 +1,17 @@
-"""Every private ADK name, patch of ADK and ADK text that the adapter relies on. Check them when ADK is upgraded."""
+"""Every private ADK name, patch of ADK and ADK text that the adapter relies on. `_self_check` tests them."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 from functools import cache, wraps
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 from weakref import WeakValueDictionary
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.context import Context
 from google.adk.agents.llm_agent import LlmAgent
-from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
-from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.adk.sessions.state import State
 from google.adk.tools.agent_tool import AgentTool
@@ -50,18 +49,29 @@ PLACEHOLDER = re.compile(r"(?<![$\\{])\{+\s*([\w:]+)\??\s*\}")
 """Matches the state keys that ADK fills into an instruction."""
 
 
+def _deprecated_agent(name: str) -> tuple[type[BaseAgent], ...]:
+    """Return a class that ADK plans to remove as an argument of `isinstance`, which is empty once the class is gone."""
+    try:
+        return (getattr(import_module("google.adk.agents"), name),)
+    except (ImportError, AttributeError):
+        return ()
+
+
+_LOOP_AGENT, _PARALLEL_AGENT = _deprecated_agent("LoopAgent"), _deprecated_agent("ParallelAgent")
+
+
 def is_loop(agent: BaseAgent) -> bool:
-    return isinstance(agent, LoopAgent)  # pyright: ignore[reportDeprecated] - see the import
+    return isinstance(agent, _LOOP_AGENT)
 
 
 def is_parallel_agent(agent: BaseAgent | None) -> TypeGuard[BaseAgent]:
-    return isinstance(agent, ParallelAgent)  # pyright: ignore[reportDeprecated] - see the import
+    return isinstance(agent, _PARALLEL_AGENT)
 
 
 def is_custom(agent: BaseAgent) -> bool:
     """Return whether the user's code decides which sub-agents run."""
     is_built_in = type(agent).__module__.startswith(("google.adk.", "amends.adk."))
-    return not is_built_in and not isinstance(agent, LlmAgent | ParallelAgent)  # pyright: ignore[reportDeprecated] - see the import
+    return not is_built_in and not isinstance(agent, (LlmAgent, *_PARALLEL_AGENT))
 
 
 def is_interruption(error: BaseException) -> bool:

@@ -47,13 +47,14 @@ from amends.adk._pipeline.sub_agents import asking, earlier_abort, in_order, is_
 from amends.adk._pipeline.unsent_messages import append_to_copy, cannot_repeat, earlier_context, has_stage
 from amends.adk._records.history import RUNNING, USER, Link, Record, descendants
 from amends.adk._records.keys import CLOSED, CONTINUES, GIVEN, IN_SAGA, LAYOUT, READ, STATE_KEYS, STEP
-from amends.adk._records.steps import Steps, read_saga, slug
+from amends.adk._records.steps import Steps, call_digest, call_of, is_step_of, read_saga, slug
 from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.adk._repairs.resume import load_invocation, reload_session
 from amends.adk._repairs.routing import hand_over, other_asker, prepare_router
 from amends.adk._replay.own_steps import hide_records, judge_skipped, record_result, step_claimed, step_requested
 from amends.adk._restarts.reruns import ADVICE
 from amends.adk._run import CURRENT, Run, labels_of, new_event
+from amends.adk._self_check import check_adk
 from amends.adk._stale_input import FreshState, asks_for_approval, output_keys
 from amends.errors import (
     AmendsError,
@@ -102,6 +103,8 @@ class SagaSequence(NodeAgent):
     """An open client, or an address to connect to for each run."""
     required_tools: Sequence[str] = ()
     """Names of saga tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool."""
+    reset_keys: Sequence[str] = ()
+    """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts."""
     pivot: Callable[[Mapping[str, Any]], Call[Any, Any]] | None = Field(default=None, exclude=True)
     """Builds, from the session state, a step that follows the agents and cannot be undone. It may be rejected."""
     then: Callable[[Mapping[str, Any]], Sequence[Call[Any, Any]]] | None = Field(default=None, exclude=True)
@@ -154,6 +157,12 @@ class SagaSequence(NodeAgent):
         copied._adopt()  # noqa: SLF001 - same class
         copied._is_clone = True  # noqa: SLF001 - same class
         return copied
+
+    def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
+        """Copy the agents, and share the client, whose connection cannot be copied."""
+        memo = {} if memo is None else memo
+        memo[id(self.coordinator)] = self.coordinator
+        return super().__deepcopy__(memo)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Prepare the router of a clone. ADK clones a router to run it as a node, so the user's own stays unchanged."""
@@ -225,6 +234,8 @@ class SagaSequence(NodeAgent):
                 f"{self.name} is nested: set pivot, then, required_tools, after_commit and after_rollback on the outer "
                 "SagaSequence"
             )
+        if not set(self.reset_keys) <= set(getattr(run.sequence, "reset_keys", ())):
+            raise ValueError(f"{self.name} is nested: list its reset_keys on the outer SagaSequence too")
         if self.resume == "rerun" and getattr(run.sequence, "resume", None) != "rerun":
             raise ValueError(f'{self.name} is nested: set resume="rerun" on the outer SagaSequence too')
         is_watched = WATCHER in ctx.plugin_manager.plugins  # A tool may have started a runner of its own.
@@ -239,6 +250,7 @@ class SagaSequence(NodeAgent):
             yield self._end(ctx, {})
 
     async def _run_saga(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
+        check_adk()
         serialize_appends(ctx.session_service)
         keep_metadata(ctx.plugin_manager)
         await load_invocation(ctx)
@@ -428,6 +440,7 @@ class SagaSequence(NodeAgent):
         state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": abort}
         state |= {"saga_unproven": False} if ctx.session.state.get("saga_unproven") else {}
         state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
+        state = dict.fromkeys(self.reset_keys) | state
         actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
         metadata = {STATE_KEYS: list(ctx.session.state), GIVEN: given, LAYOUT: layout_of(self.sub_agents)}
         return new_event(ctx, actions, custom_metadata={**metadata, IN_SAGA: True} if abort else metadata)
@@ -471,13 +484,9 @@ class SagaSequence(NodeAgent):
 
     async def _commit(self, run: Run) -> None:
         saga = run.saga
-        called = {name.rpartition("_")[0] for name in run.steps.succeeded()}
-        staged = {
-            each.author for each in (*run.history.events(), *run.delegated) if STEP in (each.custom_metadata or {})
-        }
-        if missing := [name for name in self.required_tools if slug(name) not in called and name not in staged]:
-            called = {each.rpartition("_")[0] for each in Steps(saga, await read_saga(saga)).succeeded()}
-            missing = [name for name in missing if slug(name) not in called]
+        if missing := _missing_tools(run, self.required_tools, run.steps.succeeded()):
+            # Only the coordinator lists the steps that the user's own code has added in this run.
+            missing = _missing_tools(run, missing, Steps(saga, await read_saga(saga)).succeeded())
         if missing:
             await run.fail(f"required tools did not succeed: {', '.join(missing)}")
             return
@@ -575,6 +584,15 @@ class SagaSequence(NodeAgent):
         return new_event(ctx, EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None))
 
 
+def _missing_tools(run: Run, required: Sequence[str], succeeded: list[str]) -> list[str]:
+    events = [*run.history.events(), *run.delegated]
+    stages = {step: each.author for each in events if (step := (each.custom_metadata or {}).get(STEP))}
+    tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
+    callers = {step: stages.get(step) or tools.get(call_of(step), "") for step in succeeded}
+    unstaged = (name for name in required if name not in stages.values())
+    return [name for name in unstaged if not any(is_step_of(name, *each) for each in callers.items())]
+
+
 def _error_of(outcome: Compensated | CompensationFailed, error: Exception | None) -> Exception:
     if error and isinstance(outcome, CompensationFailed) and not hasattr(error, "__notes__"):
         error.add_note(str(rollback_error(outcome)))
@@ -633,6 +651,7 @@ def _open_tasks(run: Run) -> list[str]:
 def _restore_state(run: Run) -> dict[str, Any]:
     """Put back this run's inputs, outputs and status, if another invocation has replaced them during a pause."""
     keys = {*RESULT_KEYS, *output_keys([*run.sequence.sub_agents, *run.agents])}
+    keys.update(getattr(run.sequence, "reset_keys", ()))
     own: dict[str, Any] = {}
     before = takewhile(lambda each: each.id != run.whole.first.id, run.whole.invocation())
     for key in {key for each in before if each.author == USER for key in each.actions.state_delta if ":" not in key}:

@@ -328,11 +328,14 @@ class FreshState(Mapping[str, Any]):
         return value
 
     def _is_unused(self, write: Event, key: str, earlier: list[Event]) -> bool:
-        """Return whether code outside the sequence wrote a value in an earlier turn, and no saga has run since."""
+        """Return whether code outside the sequence wrote a value in an earlier turn, and each later saga was undone."""
         since = [*dropwhile(lambda each: each is not write, earlier)]
         is_plan = text_of(write) or any(getattr(each, "output_key", None) == key for each in self._agents)
         is_outside = bool(since) and self._run.sequence.find_sub_agent(write.author) is None
-        return is_outside and not is_plan and not any("saga_id" in each.actions.state_delta for each in since)
+        # A saga that had begun by then may have written the value itself.
+        begun, later = _statuses(earlier[: len(earlier) - len(since) + 1]), _statuses(since)
+        is_undone = all(status == "compensated" and saga_id not in begun for saga_id, status in later.items())
+        return is_outside and not is_plan and is_undone
 
     def _source(self, key: str, event: Event | None) -> str | None:
         """Return the step whose response a key holds, if that response has sensitive fields."""
@@ -428,6 +431,12 @@ def _last_write(events: list[Event], key: str) -> Event | None:
         value = value_digest(last.actions.state_delta[key])
         written.sort(key=lambda each: value_digest(each.actions.state_delta.get(key)) != value)
     return next(iter(written), None)
+
+
+def _statuses(events: list[Event]) -> dict[str, object]:
+    """Return the last status that the events report for each saga."""
+    changes = (each.actions.state_delta for each in events)
+    return {each["saga_id"]: each.get("saga_status") for each in changes if "saga_id" in each}
 
 
 def _is_changed(value: object, event: Event, key: str) -> bool:

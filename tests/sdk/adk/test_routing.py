@@ -206,3 +206,23 @@ async def test_approval_behind_two_transfers_of_a_single_turn_router_is_refused_
     _, reason = await chat.start(single_turn_app(chat, order, place, lambda each: router(each, name="desk")), True)
     expected = (["a", "b", "committed"], False) if last == "no approval" else (["compensated"], True)
     assert (effects, 'give router mode="chat"' in reason) == expected
+
+
+@rehearsed
+async def test_chat_router_in_a_workflow_continues_its_saga_after_a_crash(chat):
+    def after(ctx):
+        effects.append(ctx.state["saga_status"])
+
+    desk = router(order := chat.sequence(stage("a"), agent("clerk", "b")))
+    desk.mode = "chat"
+    chat.root, chat.resumable = desk, True
+    build = chat.runner
+
+    def runner():
+        build()
+        chat.root = Workflow(name="flow", edges=[("START", desk, after)])  # It copies the sequence with its client.
+        return chat.process.runner(chat.root, True)
+
+    chat.runner = runner
+    await chat.send("go", kill=lambda event: event.author == order.sub_agents[0].name)
+    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "committed"])

@@ -16,7 +16,7 @@ from amends.adk._payloads.lost_fields import check_request, hidden_in
 from amends.adk._payloads.values import to_json
 from amends.adk._records.history import tool_calls
 from amends.adk._records.outputs import output_delta
-from amends.adk._records.steps import Action, Request, Result, slug
+from amends.adk._records.steps import Action, Request, Result, slug, tool_of
 from amends.adk._replay.finished_turns import check_repeat
 from amends.adk._replay.own_steps import open_turns
 from amends.adk._replay.past_state import replay
@@ -175,7 +175,7 @@ class SagaTool(BaseTool):
     def _build(self, arguments: dict[str, Any], context: ToolContext) -> Message:
         """Validate the arguments. After a confirmation, return the request that the question showed."""
         message, responses = self.action.arguments.parse(arguments), current_run().steps.responses()
-        others = (each for step, each in responses.items() if step.rpartition("_")[0] != slug(self.name))
+        others = (each for step, each in responses.items() if tool_of(step) != slug(self.name))
         check_request(self.action.method.request, message, [arguments], hidden_in(others))
         if not (self.require_confirmation and context.tool_confirmation):
             return message

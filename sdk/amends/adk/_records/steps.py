@@ -38,6 +38,9 @@ if TYPE_CHECKING:
     from amends._definition.methods import MethodLike
 
 _NAME = re.compile(r"(?P<tool>.+)_(?P<value>[a-z2-7]{8})(?P<written>[a-z2-7]{8})(?P<call>[st][a-z2-7]{6})")
+_SUFFIX = re.compile(r"_([a-z2-7]{16}[st][a-z2-7]{6}|[0-9a-f]{20}|[0-9]+)$")
+"""Follows the tool in a step's name: the digests of this release or an earlier one, or the user's own number."""
+_SLUG_LENGTH = 40
 _RESPONSE_TYPES: dict[str, type[object]] = {}
 """By method. A toolset's tools are not in the agent tree, so a resumed run cannot find their methods there."""
 _DONE = (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)
@@ -46,7 +49,7 @@ _DONE = (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)
 def slug(name: str) -> str:
     """Convert an agent's or tool's name to a valid prefix of a saga or step name."""
     words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W", "_", name, flags=re.ASCII).lower()
-    return words.lstrip("_0123456789")[:40] or "agent"
+    return words.lstrip("_0123456789")[:_SLUG_LENGTH] or "agent"
 
 
 def digest(*parts: str | bytes | int) -> str:
@@ -71,6 +74,18 @@ def call_of(step: str) -> str:
     return found["call"] if (found := _NAME.fullmatch(step)) else ""
 
 
+def tool_of(step: str) -> str:
+    """Return the slug of the tool or stage that added a step. The user's "charge_preview" is no step of "charge"."""
+    return _SUFFIX.sub("", step)
+
+
+def is_step_of(name: str, step: str, caller: str) -> bool:
+    """Return whether a step is one of the tool `name`. `caller` is the tool or stage that its event names, or ""."""
+    is_lossy = not name.isascii() or len(slug(name)) == _SLUG_LENGTH  # Another tool can have the same slug.
+    is_other = is_lossy and caller not in ("", name) and slug(caller) == slug(name)
+    return step == name or (tool_of(step) == slug(name) and not is_other)
+
+
 async def read_saga(saga: OpenSaga) -> Saga:
     """Fetch a saga without masking. The steps of earlier runs are sent again with their sensitive fields."""
     return await saga._session.read()  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
@@ -91,6 +106,10 @@ class Action:
             self.name, self.description = name or step.name, inspect.getdoc(function) or self.description
         self.arguments = Arguments(self.method.request)
         _RESPONSE_TYPES[self.method.full_name] = self.method.response
+
+    def __deepcopy__(self, _memo: object) -> Action:
+        """Share the action, which never changes. Its protobuf descriptors cannot be copied."""
+        return self
 
     def check_compensation(self) -> None:
         declared = step_options(self.method.descriptor).compensation

@@ -104,8 +104,8 @@ def _return_to_saga(callback_context: Context) -> None:
     ctx = callback_context.get_invocation_context()
     router, events = cast("LlmAgent", ctx.agent), _invocation(ctx)
     sagas = (each for sequence in filter(is_sequence, router.sub_agents) for each in records(events, sequence.name))
-    places = ((each.start.node_info.path, each.start.branch) for each in sagas if not each.ended)
-    if ctx.is_resumable and router.mode == "single_turn" and (ctx.node_path, ctx.branch) in places:
+    places = {(each.start.node_info.path, each.start.branch) for each in sagas if not each.ended}
+    if ctx.is_resumable and router.mode == "single_turn" and (ctx.node_path or "", ctx.branch) in places:
         ctx.set_agent_state(router.name, agent_state=BaseAgentState())
 
 

@@ -1,0 +1,127 @@
+"""A sequence matches its required tools exactly, can be copied, and refuses an ADK that it cannot follow."""
+
+import re
+import subprocess
+import sys
+from copy import deepcopy
+from typing import Any
+
+import google.adk
+import pytest
+from google.adk.agents import BaseAgent
+from google.adk.tools import agent_tool
+from google.adk.workflow import _errors
+
+from amends import AmendsError
+from amends.adk import _internals, current_saga, saga_stage, saga_tool
+from amends.adk._records.history import ancestors
+from amends.adk._self_check import check_adk
+from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
+from tests.sdk.adk.test_routing import asking, router
+from tests.sdk.adk.test_stages import COMMITTED, stage
+
+
+class Calling(BaseAgent):
+    step_name: str = "own"
+    step: Any = work
+
+    async def _run_async_impl(self, ctx):
+        await current_saga().call(self.step_name, self.step, Job("own"))
+        return
+        yield
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "required", "ran", "status"),
+    [
+        ("own", "charge", "charge_preview", "compensated"),
+        ("own", "charge", "charge", "committed"),
+        ("own", "charge", "charge_2", "committed"),
+        ("own", "charge_card", "charge_card", "committed"),
+        ("tool", "charge", "charge_preview", "compensated"),
+        ("tool", "charge", "charge_2", "compensated"),
+        ("tool", "ChargeCard", "charge_card", "committed"),
+        pytest.param("tool", "x" * 41, "x" * 41, "committed", id="long"),
+        pytest.param("tool", "x" * 41, "x" * 41 + "_preview", "compensated", id="other-long"),
+        ("stage", "charge", "charge_preview", "compensated"),
+        pytest.param("stage", "扣款", "预留", "compensated", id="other-non-ascii"),
+    ],
+)
+@rehearsed
+async def test_required_tool_needs_its_own_step(chat, pauses, kind, required, ran, status):
+    makers = {
+        "own": lambda: Calling(name="clerk", step_name=ran),
+        "tool": lambda: agent("clerk", (ran, {"name": "a"}), tool=saga_tool(work, name=ran)),
+        "stage": lambda: saga_stage(work, name=ran, request=lambda state: Job("a")),
+    }
+    result = await chat.start(chat.sequence(makers[kind](), *[asking("b")] * pauses, required_tools=[required]), True)
+    reason = "" if status == "committed" else f"required tools did not succeed: {required}"
+    assert (await chat.answer(0) if pauses else result) == (status, reason)
+
+
+@pytest.mark.parametrize("has_router", [False, True])
+@rehearsed
+async def test_deep_copy_runs_with_agents_of_its_own(chat, has_router):
+    agents = agent("clerk", "a"), Calling(name="own", step=work.method), Calling(name="other", step_name="other")
+    order = chat.sequence(*agents, asking("b"), after_commit=[stage("c")])
+    order.coordinator = chat.rehearsal.client
+    root = deepcopy(router(order) if has_router else order)
+    copied = root.find_agent("Pipeline")
+    assert all(next(iter(ancestors(each))) is copied for each in (*copied.sub_agents, *copied.after_commit))
+    await chat.start(root, True)
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "own", "own", "b", "c"])
+    assert len(order.sub_agents[0].model.calls) == 1
+
+
+@pytest.fixture
+def unchecked():
+    check_adk.cache_clear()
+    yield
+    check_adk.cache_clear()
+
+
+TEXTS = sorted({name for name, value in vars(_internals).items() if name.isupper() and name[0] != "_"})
+
+
+@pytest.mark.usefixtures("unchecked")
+@pytest.mark.parametrize("name", [each for each in TEXTS if each not in ("TYPE_CHECKING", "TASK_COMPLETED")])
+def test_self_check_covers_each_text(monkeypatch, name):
+    changed = {"PLACEHOLDER": re.compile(r"<(\w+)>"), "QUESTIONS": (*_internals.QUESTIONS[:2], "changed")}
+    monkeypatch.setattr(_internals, name, changed.get(name, "changed"))
+    with pytest.raises(AmendsError, match="fails its self-check"):
+        check_adk()
+
+
+@pytest.mark.usefixtures("unchecked")
+@pytest.mark.parametrize("name", ["_SingleTurnAgentTool", "_TaskAgentTool", "NodeInterruptedError"])
+@rehearsed
+async def test_renamed_class_is_refused_before_any_step(chat, request, name):
+    renamed = (vars(agent_tool) | vars(_errors))[name]
+    request.addfinalizer(lambda: setattr(renamed, "__name__", name))  # `monkeypatch` cannot restore a class's name.
+    renamed.__name__ = "Renamed"
+    with pytest.raises(AmendsError, match="fails its self-check"):
+        await chat.start(chat.sequence(stage("a")))
+    assert (effects, chat.values("saga_id")) == ([], [])
+
+
+@pytest.mark.usefixtures("unchecked")
+@pytest.mark.parametrize(("version", "warnings"), [("2.17.9", 0), ("2.170.0", 1)])
+@rehearsed
+async def test_untested_minor_version_warns_once_and_runs(chat, monkeypatch, caplog, version, warnings):
+    monkeypatch.setattr(google.adk, "__version__", version)
+    order = chat.sequence(stage("a"))
+    assert [await chat.start(order), await chat.start(order)] == [COMMITTED] * 2
+    assert [version in each.message for each in caplog.records if each.levelname != "INFO"] == [True] * warnings
+
+
+@pytest.mark.slow
+def test_adapter_works_without_the_deprecated_agents():
+    code = """
+import sys
+sys.modules.update({f"google.adk.agents.{each}_agent": None for each in ("loop", "parallel", "sequential")})
+from amends.adk import SagaSequence, _internals, _self_check
+_self_check.check_adk()
+assert not _internals.is_loop(SagaSequence(name="order", coordinator="unset"))
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
