@@ -96,6 +96,7 @@ nav:
       - guides/grpcurl.md
   - Concepts:
       - concepts/semantics.md
+      - concepts/child-sagas.md
       - concepts/client-driven.md
       - concepts/failure-model.md
       - concepts/saga-states.md

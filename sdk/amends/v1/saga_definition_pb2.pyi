@@ -213,6 +213,7 @@ class SagaDefinition(_message.Message):
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     ON_COMPENSATED_FIELD_NUMBER: _builtins.int
     BUILT_BY_FIELD_NUMBER: _builtins.int
+    ON_DEAD_LETTER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_-]{0,63}`, for example "order". Required."""
     version: _builtins.str
@@ -238,7 +239,9 @@ class SagaDefinition(_message.Message):
 
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """The saga rolls back if it has not passed the point of no return within this time. From 1 ms to 30 days. Unset: 1 h."""
+        """The saga rolls back if it has not passed the point of no return within this time. From 1 ms to 366 days. Unset:
+        1 h, plus the timeouts of the child sagas that it waits for one after another.
+        """
 
     @_builtins.property
     def descriptors(self) -> _descriptor_pb2.FileDescriptorSet:
@@ -258,6 +261,14 @@ class SagaDefinition(_message.Message):
         empty. At most 64 together with `steps`.
         """
 
+    @_builtins.property
+    def on_dead_letter(self) -> Global___Step:
+        """A step that is called once for each dead letter that the saga opens. It runs as the only step of a separate saga,
+        whose input is a `DeadLetterNotice`, so its `input` bindings read that message. Without a `request`, each field is
+        filled from the notice's field of the same name. It is retriable and has only an action, which calls a method.
+        `name` and `kind` may be omitted. Optional.
+        """
+
     def __init__(
         self,
         *,
@@ -273,10 +284,11 @@ class SagaDefinition(_message.Message):
         create_time: _timestamp_pb2.Timestamp | None = ...,
         on_compensated: _abc.Iterable[Global___Step] | None = ...,
         built_by: _builtins.str = ...,
+        on_dead_letter: Global___Step | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "descriptors", b"descriptors", "output", b"output", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "descriptors", b"descriptors", "on_dead_letter", b"on_dead_letter", "output", b"output", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "input_type", b"input_type", "name", b"name", "on_compensated", b"on_compensated", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "input_type", b"input_type", "name", b"name", "on_compensated", b"on_compensated", "on_dead_letter", b"on_dead_letter", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -308,6 +320,8 @@ class Step(_message.Message):
     SIGNAL_FIELD_NUMBER: _builtins.int
     POLL_FIELD_NUMBER: _builtins.int
     SLEEP_FIELD_NUMBER: _builtins.int
+    SLEEP_FOR_FIELD_NUMBER: _builtins.int
+    SLEEP_UNTIL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_]{0,63}`, unique in the definition. Required."""
     kind: Global___StepKind.ValueType
@@ -394,6 +408,16 @@ class Step(_message.Message):
         response. At least 1 ms. The sleeps along one path must total less than the saga's timeout. Optional.
         """
 
+    @_builtins.property
+    def sleep_for(self) -> Global___TimeSource:
+        """Like `sleep`, but a `google.protobuf.Duration` field gives the length. A length of zero or less ends at once. The
+        step fails if the field is unset, or if the sleep would not end before the saga's timeout. Optional.
+        """
+
+    @_builtins.property
+    def sleep_until(self) -> Global___TimeSource:
+        """Like `sleep_for`, but a `google.protobuf.Timestamp` field gives the end. A past time ends at once. Optional."""
+
     def __init__(
         self,
         *,
@@ -417,14 +441,46 @@ class Step(_message.Message):
         signal: Global___Signal | None = ...,
         poll: Global___Poll | None = ...,
         sleep: _duration_pb2.Duration | None = ...,
+        sleep_for: Global___TimeSource | None = ...,
+        sleep_until: Global___TimeSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "compensation", b"compensation", "for_each", b"for_each", "lookup", b"lookup", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "sleep", b"sleep", "when", b"when"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "compensation", b"compensation", "for_each", b"for_each", "lookup", b"lookup", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "sleep", b"sleep", "sleep_for", b"sleep_for", "sleep_until", b"sleep_until", "when", b"when"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "after_none", b"after_none", "at_most_once", b"at_most_once", "best_effort", b"best_effort", "compensation", b"compensation", "for_each", b"for_each", "guarantee", b"guarantee", "kind", b"kind", "lookup", b"lookup", "name", b"name", "on_unknown", b"on_unknown", "participant", b"participant", "participant_input", b"participant_input", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "sleep", b"sleep", "undo_only", b"undo_only", "when", b"when"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "after_none", b"after_none", "at_most_once", b"at_most_once", "best_effort", b"best_effort", "compensation", b"compensation", "for_each", b"for_each", "guarantee", b"guarantee", "kind", b"kind", "lookup", b"lookup", "name", b"name", "on_unknown", b"on_unknown", "participant", b"participant", "participant_input", b"participant_input", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "sleep", b"sleep", "sleep_for", b"sleep_for", "sleep_until", b"sleep_until", "undo_only", b"undo_only", "when", b"when"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Step: _TypeAlias = Step  # noqa: Y015
+
+@_typing.final
+class TimeSource(_message.Message):
+    """The field from which a sleep reads its length or its end."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INPUT_FIELD_NUMBER: _builtins.int
+    STEP_RESPONSE_FIELD_NUMBER: _builtins.int
+    input: _builtins.str
+    """Dotted path of a field of the saga's input."""
+    @_builtins.property
+    def step_response(self) -> Global___StepField:
+        """A field of a dependency's response."""
+
+    def __init__(
+        self,
+        *,
+        input: _builtins.str = ...,
+        step_response: Global___StepField | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "source", b"source", "step_response", b"step_response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "source", b"source", "step_response", b"step_response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["input", "step_response"]  # noqa: Y015
+    _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_source) -> _WhichOneofReturnType_source | None: ...
+
+Global___TimeSource: _TypeAlias = TimeSource  # noqa: Y015
 
 @_typing.final
 class Condition(_message.Message):
@@ -495,7 +551,9 @@ class ForEach(_message.Message):
     input: _builtins.str
     """Dotted path of a field of the saga's input."""
     concurrency: _builtins.int
-    """How many items run, or are compensated, at a time. From 1 to 64. Default: 8."""
+    """How many items run, or are compensated, at a time. From 1 to 64. Default: 8. If the action or the compensation is a
+    saga, which may wait for days, the default and the limit are 1,000.
+    """
     @_builtins.property
     def step_response(self) -> Global___StepField:
         """A field of a dependency's response."""
@@ -599,7 +657,7 @@ Global___Poll: _TypeAlias = Poll  # noqa: Y015
 
 @_typing.final
 class Call(_message.Message):
-    """A call of a participant's unary method."""
+    """A call of a participant's unary method, or the start of a child saga."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -615,8 +673,10 @@ class Call(_message.Message):
     IDEMPOTENCY_WINDOW_FIELD_NUMBER: _builtins.int
     GUARANTEE_FIELD_NUMBER: _builtins.int
     REJECTED_IF_FIELD_NUMBER: _builtins.int
+    SAGA_FIELD_NUMBER: _builtins.int
+    DETACHED_FIELD_NUMBER: _builtins.int
     method: _builtins.str
-    """Full name, "package.Service/Method". Required."""
+    """Full name, "package.Service/Method". Required, except with `saga`."""
     by_key: _builtins.bool
     """Compensations only: the method identifies the action by the `amends-action-key` metadata alone, so it can be called
     without the action's response. Implied when action, compensation and lookup belong to one service and all declare
@@ -625,6 +685,10 @@ class Call(_message.Message):
     guarantee: _annotations_pb2.Guarantee.ValueType
     """How the method handles duplicate calls. Unset: `Step.guarantee`, then the annotation, then `GUARANTEE_KEY`. A step
     has the weakest guarantee of its calls, and at most `GUARANTEE_KEY` unless they all belong to one service.
+    """
+    detached: _builtins.bool
+    """With `saga`, on the action of a retriable or `on_compensated` step: the step succeeds once the child has started,
+    and its response is `google.protobuf.Empty`.
     """
     @_builtins.property
     def request(self) -> Global___MessageTemplate:
@@ -680,6 +744,14 @@ class Call(_message.Message):
         applies to the lookup's response and to every poll. Optional.
         """
 
+    @_builtins.property
+    def saga(self) -> Global___SagaDefinition:
+        """Actions and compensations only: runs this saga as a child, in place of `method`. The request is the child's input,
+        and the response is its output, or `google.protobuf.Empty`. Give a whole definition, or only the `name` and
+        optionally the `version` of a registered one. Registration stores the whole resolved definition here, which pins
+        its version. Of the other fields, only `request` and `detached` apply. Optional.
+        """
+
     def __init__(
         self,
         *,
@@ -695,10 +767,12 @@ class Call(_message.Message):
         idempotency_window: _duration_pb2.Duration | None = ...,
         guarantee: _annotations_pb2.Guarantee.ValueType = ...,
         rejected_if: Global___Condition | None = ...,
+        saga: Global___SagaDefinition | None = ...,
+        detached: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "rejected_if", b"rejected_if", "request", b"request", "retry", b"retry", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "rejected_if", b"rejected_if", "request", b"request", "retry", b"retry", "saga", b"saga", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "by_key", b"by_key", "guarantee", b"guarantee", "idempotency_window", b"idempotency_window", "method", b"method", "nothing_to_undo_codes", b"nothing_to_undo_codes", "rejected_if", b"rejected_if", "removed_rejected_codes", b"removed_rejected_codes", "request", b"request", "retry", b"retry", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "by_key", b"by_key", "detached", b"detached", "guarantee", b"guarantee", "idempotency_window", b"idempotency_window", "method", b"method", "nothing_to_undo_codes", b"nothing_to_undo_codes", "rejected_if", b"rejected_if", "removed_rejected_codes", b"removed_rejected_codes", "request", b"request", "retry", b"retry", "saga", b"saga", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

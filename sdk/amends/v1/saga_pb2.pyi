@@ -251,6 +251,8 @@ class Saga(_message.Message):
     OMITTED_INTENT_COUNT_FIELD_NUMBER: _builtins.int
     SLEEP_END_TIME_FIELD_NUMBER: _builtins.int
     TRACE_ID_FIELD_NUMBER: _builtins.int
+    PARENT_SAGA_ID_FIELD_NUMBER: _builtins.int
+    PARENT_STEP_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -299,6 +301,10 @@ class Saga(_message.Message):
     """The id of the saga's trace, in hexadecimal, if the coordinator's settings export it. An unsampled saga gets one
     only if it is exported for being slow or failed. Set only by `GetSaga` and `WatchSaga`.
     """
+    parent_saga_id: _builtins.str
+    """The saga that started this one, as a child or to call its `on_dead_letter` step. Empty if a client started it."""
+    parent_step: _builtins.str
+    """The parent's step that started this saga. Empty for an `on_dead_letter` step."""
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Unset once `purged`. In `GetSaga`, `ListSagas`, `WatchSaga` and operator responses, any payload
@@ -411,10 +417,12 @@ class Saga(_message.Message):
         omitted_intent_count: _builtins.int = ...,
         sleep_end_time: _timestamp_pb2.Timestamp | None = ...,
         trace_id: _builtins.str = ...,
+        parent_saga_id: _builtins.str = ...,
+        parent_step: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -556,7 +564,9 @@ class Intent(_message.Message):
         STATE_FAILED: Intent._State.ValueType  # 10
         """A best-effort step did not succeed, and the saga continued. It may have taken effect if an attempt was unknown."""
         STATE_WAITING: Intent._State.ValueType  # 11
-        """The step sleeps or waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
+        """The step sleeps or waits for its signal until `next_attempt_time`, a `for_each` step waits for its items, or the
+        call waits for its child saga.
+        """
         STATE_QUEUED: Intent._State.ValueType  # 12
         """The step has not started: its signal arrived early, or an operator retried it."""
         STATE_TIMED_OUT: Intent._State.ValueType  # 13
@@ -588,7 +598,9 @@ class Intent(_message.Message):
     STATE_FAILED: Intent.State.ValueType  # 10
     """A best-effort step did not succeed, and the saga continued. It may have taken effect if an attempt was unknown."""
     STATE_WAITING: Intent.State.ValueType  # 11
-    """The step sleeps or waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
+    """The step sleeps or waits for its signal until `next_attempt_time`, a `for_each` step waits for its items, or the
+    call waits for its child saga.
+    """
     STATE_QUEUED: Intent.State.ValueType  # 12
     """The step has not started: its signal arrived early, or an operator retried it."""
     STATE_TIMED_OUT: Intent.State.ValueType  # 13
@@ -634,6 +646,7 @@ class Intent(_message.Message):
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     TEMPLATE_VERSION_FIELD_NUMBER: _builtins.int
     SLEEP_DURATION_FIELD_NUMBER: _builtins.int
+    CHILD_SAGA_ID_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """Name of the step."""
     direction: Global___Direction.ValueType
@@ -661,6 +674,10 @@ class Intent(_message.Message):
     template_version: _builtins.str
     """Client-driven sagas only: `GetSagaDefinition` with the name "client::step" and this version returns the step's
     options and descriptors.
+    """
+    child_saga_id: _builtins.str
+    """The id of the child saga that the latest attempt starts or waits for, if the call is a saga. `method` is then
+    "saga:" and the name of its definition. While the child needs an operator, `last_error` says why.
     """
     @_builtins.property
     def request(self) -> _any_pb2.Any:
@@ -717,10 +734,11 @@ class Intent(_message.Message):
         participant: _builtins.str = ...,
         template_version: _builtins.str = ...,
         sleep_duration: _duration_pb2.Duration | None = ...,
+        child_saga_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "next_attempt_time", b"next_attempt_time", "request", b"request", "response", b"response", "sleep_duration", b"sleep_duration", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "sleep_duration", b"sleep_duration", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "child_saga_id", b"child_saga_id", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "sleep_duration", b"sleep_duration", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -901,6 +901,8 @@ class OpenSagaRequest(_message.Message):
     TIMEOUT_FIELD_NUMBER: _builtins.int
     COMPENSATION_FAILURE_POLICY_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
+    ON_DEAD_LETTER_FIELD_NUMBER: _builtins.int
+    DESCRIPTORS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id, as in `StartSagaRequest`."""
     resume: _builtins.bool
@@ -931,6 +933,14 @@ class OpenSagaRequest(_message.Message):
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """As in `StartSagaRequest`. For an existing saga it must be empty or equal."""
 
+    @_builtins.property
+    def on_dead_letter(self) -> _saga_definition_pb2.Step:
+        """As in `SagaDefinition`. An existing saga keeps its own. Optional."""
+
+    @_builtins.property
+    def descriptors(self) -> _descriptor_pb2.FileDescriptorSet:
+        """The files of the method of `on_dead_letter`, as in `SagaDefinition`. Optional."""
+
     def __init__(
         self,
         *,
@@ -943,10 +953,12 @@ class OpenSagaRequest(_message.Message):
         timeout: _duration_pb2.Duration | None = ...,
         compensation_failure_policy: _saga_definition_pb2.CompensationFailurePolicy.ValueType = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        on_dead_letter: _saga_definition_pb2.Step | None = ...,
+        descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idle_timeout", b"idle_timeout", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "idle_timeout", b"idle_timeout", "on_dead_letter", b"on_dead_letter", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_failure_policy", b"compensation_failure_policy", "idle_timeout", b"idle_timeout", "labels", b"labels", "metadata", b"metadata", "name", b"name", "request_id", b"request_id", "resume", b"resume", "saga_id", b"saga_id", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_failure_policy", b"compensation_failure_policy", "descriptors", b"descriptors", "idle_timeout", b"idle_timeout", "labels", b"labels", "metadata", b"metadata", "name", b"name", "on_dead_letter", b"on_dead_letter", "request_id", b"request_id", "resume", b"resume", "saga_id", b"saga_id", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

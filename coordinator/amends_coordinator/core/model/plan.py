@@ -33,6 +33,15 @@ MAX_REPLAYS = 3
 MAX_ITEMS = 1_000
 """The most items of one fan-out."""
 
+MAX_DEPTH = 8
+"""The most generations below a saga that a client started."""
+
+MAX_DESCENDANTS = 100_000
+"""The most sagas that one saga, its children and theirs may start. See `core.children`."""
+
+CHILD_PREFIX = "saga:"
+"""The method of a call that is a child saga is this and the name of its definition."""
+
 TOP_LEVEL = StepName("")
 """Stands in for a fan-out's name where a set holds the plan's own steps."""
 
@@ -66,11 +75,25 @@ class Rejection(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ChildPlan:
+    """The saga that a call starts. `definition` need not be in the ledger before that.
+
+    Attributes:
+        detached: The call succeeds once the child has started.
+        forwards_input: The request is a message that the saga holds, so its Python constructor has already run.
+    """
+
+    definition: StoredDefinition
+    detached: bool = False
+    forwards_input: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CallPlan:
     """A step's action, compensation or lookup.
 
     Attributes:
-        method: "package.Service/Method".
+        method: "package.Service/Method", or `CHILD_PREFIX` and a name if the call has a `child`.
         needs_response: The request reads the action's response.
         by_key: The method finds its work by the action's idempotency key alone.
         rejected_codes: The action's status codes that count as a refusal.
@@ -102,6 +125,7 @@ class CallPlan:
     aliases: frozenset[str] = frozenset()
     is_repeat: Callable[[bytes, bytes], bool] = field(default=operator.eq, compare=False)
     with_default_marks: Callable[[bytes], bytes] = field(default=bytes, compare=False)
+    child: ChildPlan | None = None
 
     @property
     def finds_unanswered_work(self) -> bool:
@@ -168,9 +192,17 @@ class SignalPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SleepPlan:
-    """A wait that takes no signal and succeeds when its time is up."""
+    """A wait that takes no signal and succeeds when its time is up.
 
-    duration_us: int
+    Attributes:
+        duration_us: The length, or 0 if the saga's data gives the time.
+        read_us: Reads the length from the data, or the end if `is_until`. It raises `UnreadableResponseError` if the
+            field is unset.
+    """
+
+    duration_us: int = 0
+    read_us: Callable[[Payloads], int] | None = field(default=None, compare=False)
+    is_until: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -278,7 +310,7 @@ class StepPlan:
         """Yield every call that the step can send to a participant, including those of a fan-out's items."""
         step = self.declared
         plans = (ACTION, step.action), (Direction.COMPENSATION, step.compensation), (Direction.LOOKUP, step.lookup)
-        return ((direction, call) for direction, call in plans if call is not None and call.method)
+        return ((direction, call) for direction, call in plans if call and call.method and call.child is None)
 
     def fanned_out(self, concurrency: int, count: Callable[[Payloads], int]) -> StepPlan:
         """Return a fan-out whose items each run this step."""
@@ -361,6 +393,10 @@ class Plan:
     on_compensated: tuple[StepPlan, ...] = ()
     built_by: str = ""
     """The service that builds JSON payloads before they are stored, or ""."""
+    on_dead_letter: StoredDefinition | None = None
+    """The saga to start for each dead letter. Its input is an `amends.v1.DeadLetterNotice`."""
+    child_call_count: int = 0
+    """The calls that are sagas, in this definition and those below it. A fan-out counts as one item."""
     source: StoredDefinition | None = field(default=None, compare=False, repr=False)
     """Set on a step template, so that it can be compiled again without a ledger read."""
 
