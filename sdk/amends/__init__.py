@@ -90,7 +90,7 @@ if TYPE_CHECKING:
         WiringFault,
         current_step,
     )
-    from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
+    from amends.results import Committed, Compensated, CompensationFailed, DeadLetterNotice, OpenDeadLetter, SagaFailure
 
 __all__ = [
     "KEY_NAMESPACE",
@@ -110,6 +110,7 @@ __all__ = [
     "CoordinatorUnavailableError",
     "Credentials",
     "CredentialsError",
+    "DeadLetterNotice",
     "DeferredStep",
     "DefinitionError",
     "DefinitionNotFoundError",

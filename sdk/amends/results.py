@@ -1,4 +1,4 @@
-"""Saga outcomes, designed for `match` statements."""
+"""Saga outcomes, designed for `match` statements, and the notice of a dead letter."""
 
 from __future__ import annotations
 
@@ -42,6 +42,29 @@ class OpenDeadLetter:
     """An `amends.v1.DeadLetter.Reason`, such as "REFUSED" or "BUDGET_SPENT"."""
     last_error: str
     """The error of the last attempt."""
+
+
+# The ledger stores this class's module and name as those of a message, so it must not move.
+@dataclass(frozen=True, slots=True)
+class DeadLetterNotice:
+    """The request of an `on_dead_letter` step. It has the fields of `amends.v1.DeadLetterNotice`."""
+
+    saga_id: str = ""
+    """The id of the saga that needs an operator."""
+    step: str = ""
+    """The step's name, or empty for the whole saga."""
+    reason: str = ""
+    """An `amends.v1.DeadLetter.Reason`, such as "REFUSED" or "BUDGET_SPENT"."""
+    message: str = ""
+    """The error of the last attempt, as operators see it."""
+    dead_letter_id: str = ""
+    """The id to pass to `amends deadletter`."""
+    definition_name: str = ""
+    """The name of the saga's definition."""
+    direction: str = ""
+    """Either "ACTION" or "COMPENSATION", or empty for the whole saga."""
+    error_reason: str = ""
+    """The participant's reason code in the last attempt, such as "CARD_EXPIRED". Empty if it gave none."""
 
 
 @dataclass(frozen=True, slots=True)

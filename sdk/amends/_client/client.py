@@ -33,10 +33,11 @@ from amends._client.handle import (
 from amends._client.open_saga import OpenSaga
 from amends._client.session import Session
 from amends._client.start_requests import StoredStart, start_request
-from amends._client.step_requests import StepRequests
+from amends._client.step_requests import StepRequests, handler_fields
 from amends._client.transport import BUSY_LIMIT_S, LARGE_INPUT_BYTES, Timeouts, Transport
 from amends._connection.channel import AnyCredentials, check_target
 from amends._connection.credentials import Credentials
+from amends._definition.methods import Compensation
 from amends._definition.options import check_duration, check_identifier, check_instant, check_type
 from amends._definition.payloads import message_class
 from amends._definition.saga import CompensationFailurePolicy, Saga
@@ -44,7 +45,7 @@ from amends._definition.steps import Step
 from amends._shared.saga_waits import saga_wait
 from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError
 from amends.keys import new_saga_id
-from amends.results import Committed, Compensated, CompensationFailed
+from amends.results import Committed, Compensated, CompensationFailed, DeadLetterNotice
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import (
     ListSagasRequest,
@@ -228,6 +229,7 @@ class SagaClient:
         metadata: Mapping[str, str] | None = None,
         resume: bool | Literal["rerun"] = False,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
+        on_dead_letter: Compensation[DeadLetterNotice] | None = None,
         timeout: timedelta | None = None,
     ) -> OpenSaga:
         """Drive a saga from ordinary code.
@@ -249,6 +251,7 @@ class SagaClient:
                 code that starts from the top: its commit rolls back if an earlier run left a step that this run never
                 requested. True is for code that continues midway: it commits such steps as `unproven`.
             compensation_failure_policy: Default: `CONTINUE`.
+            on_dead_letter: The handler, as for `Saga.on_dead_letter`. An existing saga keeps its own.
             timeout: An alias of `saga_timeout`.
 
         Raises:
@@ -272,6 +275,7 @@ class SagaClient:
             labels=labels,
             metadata=metadata,
             resume=resume == "rerun" or resume,
+            **handler_fields(name or "saga", on_dead_letter),
         )
         return OpenSaga(session, self._new_requests(name or "saga"), wait_timeout, rerun=resume == "rerun")
 
@@ -287,6 +291,7 @@ class SagaClient:
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
+        on_dead_letter: Compensation[DeadLetterNotice] | None = None,
         timeout: timedelta | None = None,
     ) -> AttachedSaga:
         """Add steps to a saga that outlives this process. Any number of clients may attach, even at once.
@@ -304,11 +309,12 @@ class SagaClient:
             name: As for `open`.
             idle_timeout: The saga rolls back once no client has been attached for this long. Required with `create`.
             saga_timeout: The saga rolls back if it has not begun to commit in this time. Required with `create`.
-                Both timeouts are at most 30 days.
+                Both timeouts are at most 366 days.
             wait_timeout: As for `open`.
             labels: As for `start`.
             metadata: As for `start`.
             compensation_failure_policy: As for `open`.
+            on_dead_letter: As for `open`.
             timeout: An alias of `saga_timeout`.
 
         Raises:
@@ -331,6 +337,7 @@ class SagaClient:
             timeout=timeout,
             labels=labels,
             metadata=metadata,
+            **handler_fields(name or "saga", on_dead_letter),
         )
         return AttachedSaga(session, self._new_requests(name or "saga"), wait_timeout, create=create)
 

@@ -16,7 +16,8 @@ from google.protobuf.empty_pb2 import Empty
 
 from amends._client.arguments import build_request, either, pack
 from amends._definition.conditions import Condition
-from amends._definition.definition import build_steps, files_of
+from amends._definition.dead_letters import handler_step
+from amends._definition.definition import build_handler, build_steps, files_of
 from amends._definition.descriptors import descriptor_set
 from amends._definition.methods import (
     Call,
@@ -125,6 +126,14 @@ class Fragment(Saga[Empty, None]):
 @lru_cache(maxsize=256)
 def _descriptor_set(files: frozenset[FileDescriptor]) -> DescriptorSet:
     return DescriptorSet.of(descriptor_set(files).SerializeToString(deterministic=True))
+
+
+def handler_fields(saga: str, handler: Compensation[Any] | None) -> dict[str, object]:
+    """Return the fields of an `OpenSagaRequest` that name the saga's `on_dead_letter` step."""
+    if handler is None:
+        return {}
+    step = handler_step(saga, handler)
+    return {"on_dead_letter": build_handler(step), "descriptors": descriptor_set(files_of([step]))}
 
 
 class StepRequests:

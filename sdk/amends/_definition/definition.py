@@ -8,6 +8,7 @@ from google.protobuf import duration_pb2
 
 from amends._definition.conditions import condition_of
 from amends._definition.descriptors import annotated_files, descriptor_of, descriptor_set, step_options
+from amends._definition.fan_out import DEFAULT_CONCURRENCY
 from amends._definition.options import code_numbers
 from amends._definition.payloads import message_class
 from amends._definition.steps import CallOptions, StepKind, can_be_undone
@@ -39,6 +40,7 @@ class SagaSpec(NamedTuple):
     steps: Sequence[Step[Any, Any]]
     steps_once_compensated: Sequence[Step[Any, Any]]
     built_by: Service | None
+    handler: Step[Any, Any] | None
 
 
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
@@ -61,6 +63,9 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     if saga.built_by is not None:
         definition.built_by = saga.built_by.name
         payloads.append(saga.built_by.descriptor.file)
+    if saga.handler is not None:
+        definition.on_dead_letter.CopyFrom(build_handler(saga.handler))
+        payloads += files_of([saga.handler])
     definition.descriptors.CopyFrom(descriptor_set([*payloads, *files_of((*saga.steps, *saga.steps_once_compensated))]))
     return definition
 
@@ -70,6 +75,14 @@ def build_steps(steps: Sequence[Step[Any, Any]]) -> list[saga_definition_pb2.Ste
     if missing := list(_missing_calls(steps)):
         raise DefinitionError("; ".join(missing))
     return list(_steps(steps, inline_marks=True))
+
+
+def build_handler(step: Step[Any, Any]) -> saga_definition_pb2.Step:
+    """Build an `on_dead_letter` step. It needs `files_of`."""
+    message = next(_steps([step], inline_marks=False))
+    if not message.action.request.ListFields():
+        message.action.ClearField("request")  # The coordinator then fills it by name.
+    return message
 
 
 def _missing(saga: SagaSpec) -> Iterator[str]:
@@ -87,7 +100,14 @@ def _missing_calls(steps: Sequence[Step[Any, Any]]) -> Iterator[str]:
             continue
         if step.lookup is None and not step_options(step.action.call.method.descriptor).lookup:
             yield from _missing_lookup(step)
-        if step.kind is StepKind.COMPENSATABLE and not can_be_undone(step):
+        if step.kind is not StepKind.COMPENSATABLE or can_be_undone(step):
+            continue
+        if step.has_child:
+            yield (
+                f"step {step.name!r} can't be undone once its child has committed; pass compensation=, which may be a"
+                " saga too, or use read_only(), pivot() or retriable()"
+            )
+        else:
             yield (
                 f"step {step.name!r} can't be undone; pass compensation=, annotate "
                 f"{step.action.call.method.full_name} with (amends.v1.step), or use read_only(), pivot() or retriable()"
@@ -124,6 +144,8 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
             best_effort=options.best_effort,
         )
         message.MergeFrom(options.form)
+        if options.item is not None and not (message.for_each.concurrency or step.has_child):
+            message.for_each.concurrency = DEFAULT_CONCURRENCY
         yield message
 
 
@@ -155,6 +177,9 @@ def _call(step_call: StepCall, inline_marks: bool) -> saga_definition_pb2.Call:
         by_key=options.by_key,
         idempotency_window=duration_message(options.idempotency_window),
     )
+    if child := step_call.call.method.child:
+        message.MergeFrom(saga_definition_pb2.Call(saga=child.saga.definition(), detached=child.detached))
+        message.ClearField("method")
     if options.guarantee is not None:
         message.guarantee = options.guarantee.value
     if options.codes is not None:
@@ -197,7 +222,8 @@ def files_of(steps: Sequence[Step[Any, Any]]) -> Iterator[FileDescriptor]:
             yield descriptor_of(message_class(step.options.signal_class)).file
         if step.has_action:
             yield from annotated_files(step.action.call.method.descriptor)
-        for step_call in (step.action if step.has_action else None, step.compensation, step.lookup):
-            if step_call is not None:
-                descriptor = step_call.call.method.descriptor
-                yield from (descriptor.containing_service.file, descriptor.input_type.file, descriptor.output_type.file)
+        for call in step.calls():
+            descriptor = call.method.descriptor
+            yield from (descriptor.input_type.file, descriptor.output_type.file)
+            if call.method.child is None:
+                yield descriptor.containing_service.file

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
 
@@ -19,6 +19,8 @@ from amends.v1 import saga_definition_pb2
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, FileDescriptor, MethodDescriptor
 
+    from amends._definition.references import Scope
+
 P = ParamSpec("P")
 Req = TypeVar("Req")
 Res = TypeVar("Res")
@@ -31,6 +33,14 @@ class _Declarations:
 
 declarations = _Declarations()
 """Counts the functions that services have declared. A definition that was built before the latest may be outdated."""
+
+
+class Child(NamedTuple):
+    """The saga that a call runs in place of a participant's method."""
+
+    saga: Any  # a `Saga`, whose module imports this one
+    scope: Scope
+    detached: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +64,8 @@ class Method(Generic[P, Req, Res]):
     """The full name of a function step's compensation, which takes the action's whole request and response."""
     is_function_step: bool = False
     """A function step may get its compensation after a saga has used it. Its descriptor then names it."""
+    child: Child | None = None
+    """Set if this stands for a saga. `full_name` is then "saga:" and its name."""
 
     @property
     def method(self) -> Method[..., Req, Res]:
@@ -186,6 +198,8 @@ def check_call(given: object, where: str) -> None:
     if isinstance(given, Call):
         note_used(cast("object", given))
         return
+    if isinstance(getattr(getattr(given, "method", None), "child", None), Child):
+        raise DefinitionError(f"{where} is given {given!r}: call a saga with its input, as in shipment(order.input)")
     what = "a message" if isinstance(given, Message) else repr(given)
     if isinstance(given, Method):
         what = f"the method {given.full_name} without its request"

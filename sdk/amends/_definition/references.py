@@ -28,6 +28,12 @@ class Scope:
     changes: int = 0
     runs_once: bool = False
     """The builder belongs to one client-driven saga, so its literals serve no other saga."""
+    children: tuple[Scope, ...] = ()
+    """The sagas that this one calls."""
+
+    def total_changes(self) -> int:
+        """Count the changes to this builder and its descendants, whose definitions are part of its own."""
+        return self.changes + sum(child.total_changes() for child in self.children) if self.children else self.changes
 
     def __repr__(self) -> str:
         return f"saga {self.saga!r}"

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cas
 from google.protobuf.message import Message
 
 from amends._definition.builders import warn_of_unfollowed_code
+from amends._definition.children import child_method
 from amends._definition.conditions import data_source, response_condition
+from amends._definition.dead_letters import handler_step
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
-from amends._definition.fan_out import check_fan_out, fan_out_form
+from amends._definition.fan_out import check_concurrency, check_fan_out, fan_out_form
 from amends._definition.functions import Service
-from amends._definition.methods import check_call, declarations
+from amends._definition.methods import Child, check_call, declarations
 from amends._definition.options import Retry, check_duration, check_identifier, check_type
 from amends._definition.order import NewStep
 from amends._definition.payloads import codec_of, message_class
@@ -29,11 +31,15 @@ from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
-    from datetime import timedelta
+    from datetime import datetime, timedelta
+
+    from google.protobuf.duration_pb2 import Duration
+    from google.protobuf.timestamp_pb2 import Timestamp
 
     from amends._definition.conditions import Condition
-    from amends._definition.methods import Call, Compensation, MethodOrCall
+    from amends._definition.methods import Call, Compensation, Method, MethodOrCall
     from amends._definition.options import Codes, Guarantee, OnUnknown
+    from amends.results import DeadLetterNotice
 
 P = ParamSpec("P")
 In = TypeVar("In")
@@ -75,6 +81,8 @@ class Saga(Generic[In, Out]):
 
     Add compensatable steps (`step`) first, then at most one `pivot`, then `retriable` steps. A `read_only` step may go
     anywhere. Steps run in the order added, unless `after=` makes them independent: those run in parallel.
+
+    Calling a saga describes a call that runs it as a child: `order.pivot("ship", shipment(order.input.parcel))`.
     """
 
     @overload
@@ -117,7 +125,8 @@ class Saga(Generic[In, Out]):
             name: Matches `[a-z][a-z0-9_-]{0,63}`. All versions of the saga share it.
             input: The input's class: a protobuf message, a dataclass or a Pydantic model.
             output: The output's class, if any. Bind its fields with `output()`.
-            timeout: The saga rolls back if it has not reached its point of no return in this time. Default: 1 h.
+            timeout: The saga rolls back if it has not reached its point of no return in this time. At most 366
+                days. Default: 1 h, plus the timeouts of the children that it waits for one after another.
             compensation_failure_policy: Default: `CONTINUE`.
             built_by: The service that runs the constructor of the input's class, and of each signal's class, on a
                 payload that is sent as JSON. Its validators and default factories then run as in plain Python.
@@ -136,6 +145,7 @@ class Saga(Generic[In, Out]):
         self.output_template: Template | None = None
         # Any: each step has its own request and response types.
         self._steps: list[Step[Any, Any]] = []
+        self._handler: Step[Any, Any] | None = None
         self._scope = Scope(name)
         self._built: _CachedDefinition | None = None
         if type(self) is Saga:  # The steps of a client-driven saga are built with a subclass.
@@ -143,6 +153,28 @@ class Saga(Generic[In, Out]):
 
     def __repr__(self) -> str:
         return f"<saga {self.name!r}: {', '.join(step.name for step in self._steps) or 'no steps yet'}>"
+
+    def __call__(self, request: In, /) -> Call[In, Out]:
+        """Describe a call that runs this saga as a child, for a step or a compensation. This starts nothing.
+
+        The request is the child's input, as for a function step. The step's response is the child's output.
+        """
+        return self.method.with_request(request)
+
+    def bind(self, request: Callable[P, In]) -> Method[P, In, Out]:
+        """Return a method that takes the fields of the child's input: `shipment.bind(Parcel)(sku=order.input.sku)`."""
+        if _message_class(f"saga {self.name!r}: the argument of bind()", request) is not self.input_type:
+            raise DefinitionError(f"saga {self.name!r} takes {self.input_class.__name__}, not {request!r}")
+        return cast("Method[P, In, Out]", self.method)
+
+    def detached(self, request: In, /) -> Call[In, None]:
+        """Describe a call that only starts this saga, for a `retriable` or `on_compensated` step."""
+        return child_method(Child(self, self._scope, detached=True)).with_request(request)
+
+    @property
+    def method(self) -> Method[..., In, Out]:
+        """This saga as a method. It lets `compensation=` take a saga, whose input is then filled by name."""
+        return child_method(Child(self, self._scope, detached=False))
 
     @property
     def steps(self) -> tuple[Step[Any, Any], ...]:
@@ -216,7 +248,8 @@ class Saga(Generic[In, Out]):
 
         Args:
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
-            call: The action: a `Method` called with its request fields.
+            call: The action: a `Method` called with its request fields, or a function step or a saga called with its
+                request. A saga takes none of the options below that concern attempts or their outcome.
             compensation: What undoes the step: a method or function step, a call such as `Void(reason="sold out")`, or
                 a function from a reference to the response to such a call. Omitted fields are copied by name from the
                 response, then from the request. Default: the compensation that the method declares.
@@ -367,7 +400,7 @@ class Saga(Generic[In, Out]):
         items: Iterable[Item],
         call: Callable[[Item], Call[Req, Res]],
         *,
-        concurrency: int = 8,
+        concurrency: int | None = None,
         kind: Literal["compensatable", "read_only", "retriable"] = "compensatable",
         compensation: Compensation[Res] | None = None,
         compensation_timeout: timedelta | None = None,
@@ -392,8 +425,9 @@ class Saga(Generic[In, Out]):
 
             reserve = cart.for_each("reserve", cart.input.lines, lambda line: Reserve(sku=line.sku))
 
-        `items` is a repeated field of the input or a response, with at most 1,000 items. `concurrency`, from 1 to 64,
-        bounds both the actions and the compensations. See `step` and `retriable` for the other arguments.
+        `items` is a repeated field of the input or a response, with at most 1,000 items. `concurrency` bounds both
+        the actions and the compensations. It is at most 64, and 8 by default. If either call is a saga, the limit and
+        the default are 1,000. See `step` and `retriable` for the other arguments.
         """
         where = f"step {name!r}"
         source = data_source(items, f"{where}: items")
@@ -451,8 +485,9 @@ class Saga(Generic[In, Out]):
     def sleep(
         self,
         name: str,
-        duration: timedelta,
+        duration: timedelta | Duration | None = None,
         *,
+        until: datetime | Timestamp | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         when: bool | Condition | None = None,
     ) -> Step[None, None]:
@@ -460,12 +495,17 @@ class Saga(Generic[In, Out]):
 
         Args:
             name: As in `step`.
-            duration: At least 1 ms. The sleeps along one path must total less than the saga's timeout.
+            duration: A `timedelta` of at least 1 ms, or a reference to a `timedelta` or `Duration` field. The fixed
+                sleeps along one path must total less than the saga's timeout.
+            until: In place of `duration`, a reference to a `datetime` or `Timestamp` field. A past time ends the sleep
+                at once. With either reference, the step fails if the field is unset or the time is beyond the saga's
+                timeout.
             after: As in `step`.
             when: As in `step`.
         """
-        options = StepOptions(when=when, form=sleep_form(duration, f"step {name!r}"))
-        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
+        form, reads = sleep_form(duration, until, f"step {name!r}")
+        options = StepOptions(when=when, form=form)
+        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options, reads=reads)
 
     def wait_for(
         self,
@@ -566,6 +606,33 @@ class Saga(Generic[In, Out]):
             NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options, rejected_if
         )
 
+    def on_dead_letter(
+        self,
+        handler: Compensation[DeadLetterNotice],
+        *,
+        timeout: timedelta | None = None,
+        retry: Retry | None = None,
+        participant: str = "",
+    ) -> None:
+        """Name the step that is called for each dead letter that this saga opens, for example to page an operator.
+
+        The call is durable, has its own idempotency key, and never changes the saga's outcome.
+
+        Args:
+            handler: A function step or a method, whose request is filled by name from the `DeadLetterNotice`. For other
+                field names, pass `lambda letter: Page(title=letter.message)`.
+            timeout: As in `step`.
+            retry: As in `step`.
+            participant: The participant's name, if several serve the handler's service.
+
+        Raises:
+            DefinitionError: The saga already has a handler, or an argument is invalid.
+        """
+        if self._handler is not None:
+            raise DefinitionError(f"saga {self.name!r} already has an on_dead_letter step")
+        self._handler = handler_step(self.name, handler, CallOptions(timeout=timeout, retry=retry), participant)
+        self._scope.changes += 1
+
     def output(self, message: Callable[P, Out]) -> Callable[P, None]:
         """Bind the output of a committed saga: `order.output(OrderPlaced)(shipment_id=...)`.
 
@@ -601,8 +668,8 @@ class Saga(Generic[In, Out]):
         return self._build().fingerprint
 
     def _build(self) -> _CachedDefinition:
-        # Building takes about 1 ms and every start needs the result, so cache it until the saga or a service changes.
-        changes = self._scope.changes, declarations.count
+        # Building takes about 1 ms and every start needs the result, so cache it until a saga or a service changes.
+        changes = self._scope.total_changes(), declarations.count
         if self._built is None or self._built.changes != changes:
             content = build_definition(self._spec()).SerializeToString(deterministic=True)
             self._built = _CachedDefinition(changes, content, hashlib.sha256(content).hexdigest())
@@ -620,6 +687,7 @@ class Saga(Generic[In, Out]):
             self.steps,
             self.steps_once_compensated,
             self.built_by,
+            self._handler,
         )
 
     def _add(
@@ -638,10 +706,15 @@ class Saga(Generic[In, Out]):
         )
         if sides is not None:
             sides.add_to(step)
-        if step.is_sleep or step.continues_on_timeout:
+        if options.item is not None:
+            check_concurrency(f"step {new.name!r}", options.form.for_each.concurrency or None, has_child=step.has_child)
+        # The default timeout of a parent depends on its children, so registration checks it.
+        if (step.is_sleep or step.continues_on_timeout) and (self.timeout or not self._scope.children):
             check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
         if options.signal_class is not None:
             self._declare_payload(options.signal_class)
+        if action is not None and (child := action.call.method.child):
+            self._scope.children += (child.scope,)
         self._steps.append(step)
         self._scope.changes += 1
         return step

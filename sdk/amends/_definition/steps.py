@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from amends._definition.children import check_child
 from amends._definition.conditions import Condition
 from amends._definition.descriptors import descriptor_of, step_options
 from amends._definition.methods import as_call, check_call
@@ -27,7 +28,7 @@ from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Iterator
     from datetime import timedelta
 
     import grpc
@@ -78,6 +79,9 @@ class CallOptions:
         for name, expected in (("retry", Retry), ("guarantee", Guarantee), ("codes", Codes), ("by_key", bool)):
             check_type(f"{where}: {name}", getattr(self, name), expected)
 
+    def by_name(self) -> dict[str, object]:
+        return {each.name: getattr(self, each.name) for each in fields(self)}
+
 
 @dataclass(frozen=True, slots=True)
 class StepCall:
@@ -103,6 +107,10 @@ class StepOptions:
     """Holds the step's `for_each`, `signal`, `sleep`, `poll` or `undo_only` field, and `action.rejected_if`."""
     item: Source | None = None
     signal_class: type | None = None
+
+    def of_methods(self) -> dict[str, object]:
+        """Return the options that need one of the step's calls to be a method."""
+        return {"participant": self.participant or self.participant_input, "guarantee": self.guarantee}
 
     def check(self, where: str) -> None:
         """Raise `DefinitionError` for an invalid option."""
@@ -133,13 +141,13 @@ class SideCalls:
                 )
             step.compensation_options = options
         if self.compensation is not None:
-            step.compensated_by(_compensation_call(self.compensation, step))
+            step.compensated_by(call_of(self.compensation, lambda: step.response, f"the compensation of {where}"))
         if self.lookup is not None:
             step.looked_up_by(as_call(self.lookup, f"the lookup of {where}"))
 
 
-def _compensation_call(given: Any, step: Step[Any, Any]) -> Call[Any, Any]:
-    where = f"the compensation of step {step.name!r}"
+def call_of(given: Any, argument: Callable[[], object], where: str) -> Call[Any, Any]:
+    """Return the call of a `Compensation`. If that is a function, it gets the reference that `argument` returns."""
     if hasattr(given, "method") or not callable(given):
         return as_call(given, where)
     if inspect.iscoroutinefunction(given) or not _takes_one_argument(given):
@@ -148,7 +156,7 @@ def _compensation_call(given: Any, step: Step[Any, Any]) -> Call[Any, Any]:
             "`lambda response: step(...)`. A function that is decorated with the step's `compensate` needs no "
             "compensation="
         )
-    return as_call(given(step.response), where)
+    return as_call(given(argument()), where)
 
 
 def _takes_one_argument(function: Callable[..., object]) -> bool:
@@ -222,6 +230,15 @@ class Step(Generic[Req, Res]):
         if self._action is None:
             raise DefinitionError(f"step {self.name!r} makes no forward call")
         return self._action
+
+    def calls(self) -> Iterator[Call[Any, Any]]:
+        """Yield the action, the compensation and the lookup, without those that a method declares."""
+        return (each.call for each in (self._action, self.compensation, self.lookup) if each is not None)
+
+    @property
+    def has_child(self) -> bool:
+        """Whether the action or the compensation is a saga."""
+        return any(call.method.child for call in self.calls())
 
     @property
     def is_optional(self) -> bool:
@@ -337,6 +354,8 @@ class Step(Generic[Req, Res]):
         if self.lookup is not None:
             raise DefinitionError(f"step {self.name!r} is already looked up by {self.lookup.call.method.full_name}")
         check_call(call, f"the lookup of step {self.name!r}")
+        if call.method.child or self.action.call.method.child:
+            raise DefinitionError(f"step {self.name!r}: a child saga needs no lookup, and cannot be one")
         wanted, given = self.action.call.method.descriptor.output_type, call.method.descriptor.output_type
         if wanted.full_name != given.full_name:
             raise DefinitionError(
@@ -366,6 +385,12 @@ class Step(Generic[Req, Res]):
         options.check(where)
         check_sources(self._scope, call.template.sources, where, readable)
         call.template.check_reusable(self._scope, where)
+        if child := call.method.child:
+            given = options.by_name()
+            if self._action is None or self._action.call.method.child:
+                given |= self.options.of_methods()
+            check_child(self._scope, child, where, given, may_detach=False)
+            self._scope.children += (child.scope,)
         self._scope.changes += 1
         return StepCall(call, options)
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from amends._definition.children import check_child
 from amends._definition.conditions import condition_of, response_condition
 from amends._definition.methods import check_call
 from amends._definition.order import AnyStep, NewStep, check_name, check_order, followed_by
@@ -15,6 +16,7 @@ from amends._definition.steps import (
     Readable,
     Step,
     StepCall,
+    StepKind,
     StepOptions,
     ancestors_of,
     check_sources,
@@ -61,6 +63,10 @@ def checked_step(
     options.check(where)
     participant, participant_input = participant_of(scope, options.participant, where)
     check_sources(scope, reads, where, _readable(steps, new, dependencies))
+    options = replace(options, participant=participant, participant_input=participant_input)
+    if action is not None and (child := action.call.method.child):
+        given = action.options.by_name() | _options_of_action(new, options)
+        check_child(scope, child, where, given, may_detach=new.kind is StepKind.RETRIABLE)
     step_class = Step[Any, Any] if options.item is None else ForEach[Any, Any, Any]
     return step_class(
         scope,
@@ -68,9 +74,21 @@ def checked_step(
         new.kind,
         action,
         after=dependencies,
-        options=replace(options, participant=participant, participant_input=participant_input),
+        options=options,
         begins_once_compensated=new.begins_once_compensated,
     )
+
+
+def _options_of_action(new: NewStep, options: StepOptions) -> dict[str, object]:
+    """Return the step's options that need its action to be a method."""
+    return {
+        "poll": options.form.HasField("poll"),
+        "rejected_if": options.form.action.HasField("rejected_if"),
+        "on_unknown": options.on_unknown,
+        "settle_delay": options.settle_delay,
+        "at_most_once": options.at_most_once,
+        **({} if new.kind is StepKind.COMPENSATABLE else options.of_methods()),  # a compensation may use them
+    }
 
 
 def check_output(scope: Scope, steps: Sequence[AnyStep], template: Template, where: str) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
-from amends._definition.conditions import condition_of, response_condition
+from amends._definition.conditions import condition_of, data_source, response_condition
 from amends._definition.definition import duration_message
 from amends._definition.descriptors import descriptor_of
 from amends._definition.options import check_duration
 from amends._definition.payloads import message_class
-from amends._definition.references import source_of
+from amends._definition.references import Source, source_of
 from amends._shared.waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2 as pb
@@ -30,14 +30,32 @@ declaring_sagas: dict[tuple[str, type], set[str]] = {}
 """The names of this process's sagas that wait for a signal, by step and class. They identify a renamed class."""
 
 
-def sleep_form(duration: timedelta | None, where: str) -> pb.Step:
-    """Return the fields that make a step a sleep."""
+def sleep_form(duration: Any, until: object, where: str) -> tuple[pb.Step, list[tuple[str, Source]]]:
+    """Return the fields that make a step a sleep, and the reference that it reads, if any."""
+    if until is not None:
+        if duration is not None:
+            raise DefinitionError(f"{where}: pass either a duration or until=, not both")
+        source = data_source(until, f"{where}: until")
+        return pb.Step(sleep_until=_time_source(source, "datetime", "Timestamp", where)), [("until", source)]
     if source_of(duration) is not None:
-        raise DefinitionError(f"{where}: a duration is part of the definition, so it cannot be {source_of(duration)}")
+        source = data_source(duration, f"{where}: duration")
+        return pb.Step(sleep_for=_time_source(source, "timedelta", "Duration", where)), [("duration", source)]
     check_duration(f"{where}: duration", duration)
     if duration is None or duration < _SHORTEST:
         raise DefinitionError(f"{where}: duration must be at least 1 ms, got {duration}")
-    return pb.Step(sleep=duration_message(duration))
+    return pb.Step(sleep=duration_message(duration)), []
+
+
+def _time_source(source: Source, python_type: str, message: str, where: str) -> pb.TimeSource:
+    if source.shape.text != f"message google.protobuf.{message}" or not source.path:
+        raise DefinitionError(
+            f"{where}: {source} is of type {source.shape.text}, but this sleep needs a field that is a {python_type} or"
+            f" a google.protobuf.{message}. Pass a length as the second argument, and an end as until="
+        )
+    path = ".".join(source.path)
+    if source.root == "input":
+        return pb.TimeSource(input=path)
+    return pb.TimeSource(step_response=pb.StepField(step=source.step, path=path))
 
 
 def wait_form(

@@ -1,11 +1,12 @@
 """Function steps. Both checkers must infer these types and reject exactly the marked lines. This file never runs."""
 
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import assert_type
 
 from pydantic import BaseModel, Field
 
-from amends import FunctionStep, Saga, SagaClient, Service, is_set, not_none
+from amends import DeadLetterNotice, FunctionStep, Saga, SagaClient, Service, Step, is_set, not_none
 from typed.v1.typed_pb2 import BookRequest
 
 
@@ -112,10 +113,41 @@ Desk.bill(trip.input)  # M19 another request type for a method
 Desk().bill(Stay("Oslo"))  # M20 another request type for a bound method
 
 
+@dataclass
+class Holiday:
+    stay: Stay
+    stays: list[Stay]
+    start: datetime
+    pause: timedelta
+
+
+@hotels.step
+def page(letter: DeadLetterNotice) -> None: ...
+
+
+holiday, refund = Saga("holiday", input=Holiday), Saga("refund", input=Booking)
+first = holiday.step("first", trip(holiday.input.stay), compensation=refund)
+assert_type(first, Step[Stay, Booking])
+holiday.step("bound", trip.bind(Stay)(city="Oslo"), compensation=lambda booking: refund(Booking(booking.number)))
+assert_type(holiday.for_each("rest", holiday.input.stays, trip, compensation=refund).responses, list[Booking])
+assert_type(holiday.retriable("later", trip.detached(holiday.input.stay)), Step[Stay, None])
+holiday.sleep("until", until=holiday.input.start)
+holiday.sleep("pause", holiday.input.pause)
+holiday.on_dead_letter(page)
+holiday.on_dead_letter(lambda letter: book(Stay(letter.step)))
+trip(holiday.input)  # M21 another input for a child
+trip.detached(first.response)  # M22 another input for a detached child
+trip.bind(Stay)(city=first.response.number)  # M23 an int of the child's output for a str
+holiday.step("uncalled", trip)  # M24 a child without its input
+holiday.sleep("swapped", holiday.input.start)  # M25 a time for a length
+holiday.sleep("swapped", until=holiday.input.pause)  # M26 a length for a time
+holiday.on_dead_letter(lambda letter: book(Stay(letter.city)))  # M27 no such field in the notice
+
+
 async def run(client: SagaClient) -> None:
     assert_type(await (await client.start(trip, Stay("Oslo"))).result(), Booking)
     await client.start(trip, Booking(1))  # M12 another input
     await book(Stay("Oslo"))  # M13 a call only describes a step
-    async with client.open() as saga:
+    async with client.open(on_dead_letter=page) as saga:
         assert_type(await saga.call("room", book, Stay("Oslo")), Booking)
         await saga.call("wrong", book, Booking(1))  # M14 another request type

@@ -141,7 +141,7 @@ def test_timers_beyond_the_timeout_are_refused_twice(build, monkeypatch):
         (lambda saga: saga.sleep("a", None), "at least 1 ms"),
         (lambda saga: saga.sleep("a", 5), "pass a timedelta"),
         (lambda saga: saga.sleep("a", timedelta.max), "too long|expire first"),
-        (lambda saga: saga.sleep("a", saga.input.rush), "part of the definition"),
+        (lambda saga: saga.sleep("a", saga.input.rush), "needs a field that is a timedelta"),
         (lambda saga: saga.sleep("a", MINUTE).response, "has no response"),
         (lambda saga: saga.wait_for("a", Decision).timed_out, "only a wait with on_timeout"),
         (lambda saga: saga.wait_for("a", Decision, on_timeout="continue"), "needs a timeout"),

@@ -1,0 +1,66 @@
+"""Calls that run another saga as a child, and their checks. The rules are in docs/concepts/child-sagas.md."""
+
+from __future__ import annotations
+
+from types import NoneType
+from typing import TYPE_CHECKING, Any, cast
+
+from google.protobuf.descriptor_pb2 import MethodOptions
+
+from amends._definition.descriptors import descriptor_of
+from amends._definition.methods import Child, Method
+from amends._definition.payloads import message_class
+from amends.errors import DefinitionError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from google.protobuf.descriptor import MethodDescriptor
+
+    from amends._definition.references import Scope
+
+
+class _SagaDescriptor:
+    """Stands for the `MethodDescriptor` of a child, which has a request and a response but no annotation."""
+
+    GetOptions = MethodOptions
+
+    def __init__(self, request: type, response: type) -> None:
+        self.input_type, self.output_type = (descriptor_of(message_class(each)) for each in (request, response))
+
+
+def child_method(child: Child) -> Method[..., Any, Any]:
+    """Return a saga as a method, so that it is bound and read like any other call."""
+    saga = child.saga
+    response = NoneType if child.detached or saga.output_class is None else saga.output_class
+    descriptor = cast("MethodDescriptor", _SagaDescriptor(saga.input_class, response))
+    return Method(f"saga:{saga.name}", descriptor, saga.input_class, response, child=child)
+
+
+def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, object], *, may_detach: bool) -> None:
+    """Reject a child that cannot run here, or for which one of `options` is set."""
+    name = child.saga.name
+    if parent.runs_once:
+        raise DefinitionError(
+            f"{where} is the saga {name!r}, but a client-driven saga cannot have children: declare the parent with"
+            " amends.Saga, or start that saga with client.run()"
+        )
+    if path := _path_to(parent.saga, child.scope):
+        raise DefinitionError(f"{where}: a saga cannot contain itself ({' -> '.join((parent.saga, *path))})")
+    if child.detached and not may_detach:
+        raise DefinitionError(
+            f"{where} starts {name!r} detached, so no rollback could undo it or wait for it: use retriable() or"
+            " on_compensated(), or leave out .detached"
+        )
+    if given := [option for option, value in options.items() if value not in (None, False, "")]:
+        raise DefinitionError(
+            f"{where} is the saga {name!r}, which takes no {' or '.join(given)}: a child has its own timeout, and each"
+            " of its steps has its own options"
+        )
+
+
+def _path_to(name: str, scope: Scope) -> tuple[str, ...]:
+    """Return the sagas that lead from `scope` down to the one with this name, or () if there is none."""
+    if scope.saga == name:
+        return (name,)
+    return next(((scope.saga, *path) for child in scope.children if (path := _path_to(name, child))), ())
