@@ -11,6 +11,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.children import stop_child, waits_for_children
 from amends_coordinator.core.flow import stop_flow
 from amends_coordinator.core.forward import deadline_of, forward_calls_in_flight, retry_due_calls
 from amends_coordinator.core.index.outages import Target, is_stalled, targets_of
@@ -44,7 +45,9 @@ def roll_back(draft: Draft, failure: Failure) -> None:
     draft.move_saga(SagaMove.ROLL_BACK)
     stop_flow(draft)
     for intent in draft.intents:
-        if intent.state is IntentState.PENDING:
+        if intent.awaits_child:
+            stop_child(draft, intent)
+        elif intent.state is IntentState.PENDING:
             _stop_pending(draft, intent)
         elif intent.state is IntentState.PARKED and intent.attempt == 0:
             draft.move(intent, IntentMove.DROP)
@@ -63,7 +66,7 @@ def advance_rollback(draft: Draft) -> None:
         draft.change(unproven=draft.saga.unproven or _rests_on_assumption(draft))
         draft.move_saga(SagaMove.EVERYTHING_UNDONE)
         draft.effect(Finish(SagaState.COMPENSATED))
-    elif not draft.has_pending:
+    elif not (draft.has_pending or waits_for_children(draft)):
         draft.move_saga(SagaMove.BLOCKED)
         draft.effect(Finish(SagaState.COMPENSATION_FAILED))
 

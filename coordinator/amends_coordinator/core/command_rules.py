@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core import guards
+from amends_coordinator.core import children, guards
 from amends_coordinator.core.backward import advance_rollback, roll_back
 from amends_coordinator.core.client_driven import restart_idle_timeout
 from amends_coordinator.core.commands import (
     Command,
     CommandRefusedError,
     Refusal,
+    ReportChildren,
     RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
@@ -66,7 +67,7 @@ def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
 
 
 def decide_command(saga: Saga, command: Command) -> Decision:
-    """Decide a command. The decision has no effects and makes the saga due now, unless it repeats a signal.
+    """Decide a command. The decision has no effects and makes the saga due now, unless it repeats a delivery.
 
     The caller must write it only if `saga` is still the stored version.
 
@@ -83,8 +84,8 @@ def decide_command(saga: Saga, command: Command) -> Decision:
             _request_lookup(draft, _open_letter(draft, command.letter))
         case ResolveDeadLetter():
             _resolve(draft, _open_letter(draft, command.letter), command)
-        case Signal():
-            if not record_signal(draft, command):
+        case Signal() | ReportChildren():
+            if not (record_signal(draft, command) if isinstance(command, Signal) else _apply_reports(draft, command)):
                 return draft.finished(saga.due_time)
         case RunNow():
             _run_now(draft)
@@ -93,6 +94,17 @@ def decide_command(saga: Saga, command: Command) -> Decision:
     restart_idle_timeout(draft)  # the client may have been waiting for the operator
     draft.mark_progress()
     return replace(draft.finished(command.at.now), effects=())
+
+
+def _apply_reports(draft: Draft, command: ReportChildren) -> bool:
+    """Return whether any report was news."""
+    is_news = False
+    for report in command.reports:
+        before = draft.intent(report.step, report.direction)
+        if (failure := children.apply_report(draft, report)) is not None and draft.saga.state is SagaState.RUNNING:
+            roll_back(draft, failure)
+        is_news |= draft.intent(report.step, report.direction) is not before
+    return is_news
 
 
 def _open_letter(draft: Draft, letter_id: DeadLetterId) -> DeadLetter:
@@ -141,7 +153,8 @@ def _retry_compensation(draft: Draft, step: StepPlan, parked: Intent, *, forced:
 
 
 def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool) -> None:
-    rolls_back = draft.saga.state in guards.ROLLING_BACK
+    # In a rollback, the attempt of a child that may be running aborts it.
+    rolls_back = draft.saga.state in guards.ROLLING_BACK and not (parked.is_child and parked.unsettled)
     window_ended = guards.key_expired(step.action, parked, draft.at.now)
     expired = window_ended and not forced
     once = step.at_most_once and parked.unsettled
@@ -290,6 +303,9 @@ def _run_now(draft: Draft) -> None:
 def _terminate(draft: Draft, command: Terminate) -> None:
     if draft.saga.state.ended:
         raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is already {draft.saga.state}")
+    for call in draft.intents:
+        if call.state is IntentState.WAITING and call.is_child:
+            children.recall(draft, call)  # it is then parked like any call that may have run
     if draft.saga.state is SagaState.RUNNING and draft.saga.point_of_no_return_passed:
         for step in draft.steps_and_items():
             _terminate_forward(draft, step)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from amends_coordinator.core.model.states import FastStrEnum, Resolution
+from amends_coordinator.core.model.states import Direction, FastStrEnum, Resolution
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.events import EventContext
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
 
@@ -101,4 +102,20 @@ class Signal:
     is_paused: bool = False
 
 
-Command: TypeAlias = Signal | RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate
+class ChildReport(NamedTuple):
+    """A child's status, as `children.result_of` describes it, for the call that started it."""
+
+    step: StepName
+    direction: Direction
+    answer: AttemptResult
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReportChildren:
+    """Store the statuses that children of the saga have sent."""
+
+    at: EventContext
+    reports: tuple[ChildReport, ...]
+
+
+Command: TypeAlias = Signal | ReportChildren | RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate

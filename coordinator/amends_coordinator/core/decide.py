@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core import client_driven, guards, restore
+from amends_coordinator.core import children, client_driven, guards, restore
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.backward import advance_rollback, grace_ends, roll_back
 from amends_coordinator.core.barrier import mark_barrier_missing
@@ -18,12 +18,13 @@ from amends_coordinator.core.forward import advance_forward, advance_on_compensa
 from amends_coordinator.core.future_times import clamp_future_times
 from amends_coordinator.core.index.progress import DEADLINE, KEY_EXPIRY, RETRY, SIGNAL
 from amends_coordinator.core.model.answer import AttemptResult, reclassify
-from amends_coordinator.core.model.effects import IgnoreLateAnswer, WakeAt
+from amends_coordinator.core.model.effects import Deliver, IgnoreLateAnswer, WakeAt
 from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
     BindingFailed,
     ClientRequested,
+    Delivered,
     DriverFailed,
     Event,
     Started,
@@ -62,6 +63,8 @@ if TYPE_CHECKING:
 OVERDUE_US = 5_000_000
 """A saga becomes due this long after a call's deadline, in case its driver is gone."""
 
+YEAR_US = 366 * 86_400_000_000
+
 TIMED_OUT = "TIMED_OUT"
 TIMEOUT_MESSAGE = "the saga did not end within its timeout"
 KEY_EXPIRED_MESSAGE = "not retried because the idempotency key may have expired"
@@ -99,6 +102,8 @@ def decide(saga: Saga, event: Event) -> Decision:
             _settle_orphans(draft, saga)
         case Woken():
             _report_timeout(draft)
+        case Delivered():
+            draft.change(links=event.links)
         case DriverFailed():
             _report_failure(draft, event)
             return draft.finished(saga.due_time)
@@ -112,6 +117,9 @@ def _require_new(saga: Saga) -> None:
 
 
 def _end_attempt(draft: Draft, intent: Intent, answer: AttemptResult) -> None:
+    if draft.plan.child_call_count and intent.is_child:
+        _roll_back_for(draft, children.settle_child(draft, intent, answer))
+        return
     step = draft.plan.by_name[intent.step]
     failure: Failure | None = None
     if intent.direction is not Direction.COMPENSATION:
@@ -236,10 +244,8 @@ def _settle_orphans(draft: Draft, found: Saga) -> None:
         answer = AttemptResult(outcome=Outcome.UNKNOWN, message="the coordinator stopped before an answer was recorded")
         closed = draft.put(draft.close_attempt(intent, answer), unsettled=True)
         step = draft.plan.by_name[intent.step]
-        repeated = closed.direction is not ACTION or guards.may_repeat_action(
-            draft.saga.state, step, closed, draft.at.now
-        )
-        if repeated:
+        is_always_repeated = closed.direction is not ACTION or closed.is_child
+        if is_always_repeated or guards.may_repeat_action(draft.saga.state, step, closed, draft.at.now):
             draft.put(closed, next_attempt_time=draft.at.now)
         else:
             _roll_back_for(draft, give_up_action(draft, step, closed, answer))
@@ -272,6 +278,12 @@ def _advance(draft: Draft) -> None:
 
 def _with_wake_up(draft: Draft) -> Decision:
     due_time = _due_time(draft)
+    if draft.saga.links is not None and children.owes_delivery(draft):
+        draft.effect(Deliver())
+        retry_time = Instant(draft.at.now + OVERDUE_US)
+        due_time = retry_time if due_time is None else min(due_time, retry_time)
+    elif due_time is None and draft.saga.state is SagaState.COMPENSATED and children.waits_for_children(draft):
+        due_time = Instant(draft.at.now + YEAR_US)  # retention keeps an ended saga only while it has a due time
     if due_time is not None:
         draft.effect(WakeAt(due_time))
     return draft.finished(due_time)

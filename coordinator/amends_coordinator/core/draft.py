@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.effects import CALL_OF, Effect, Park
-from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, StepName, item_name
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, SagaId, StepName, item_name
+from amends_coordinator.core.model.links import Links, derived_id
 from amends_coordinator.core.model.plan import ForEachPlan, Payloads, StepPlan
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
@@ -83,6 +85,7 @@ class SagaChanges(TypedDict, total=False):
     compensations_owed: int
     deadline_time: Instant
     client: ClientSession
+    links: Links
     format: int
 
 
@@ -156,6 +159,8 @@ class Draft(SagaView):
         number = intent.attempt + 1
         self._progressed = self._progressed or number == 1
         attempts = (*intent.attempts, Attempt(number=number, node=self.at.node, start_time=self.at.now))
+        if self.plan.child_call_count and intent.is_child:
+            attempts = (*intent.attempts, replace(attempts[-1], child_id=_next_child_id(self.saga.id, intent)))
         left_out = intent.attempts_left_out
         if len(attempts) > FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT:
             attempts, left_out = _trim_attempts(attempts, left_out)
@@ -289,6 +294,13 @@ class Draft(SagaView):
             elif action.state is not IntentState.QUEUED:  # a step with an early signal has not started
                 return None
         return min(times, default=None)
+
+
+def _next_child_id(parent: SagaId, call: Intent) -> SagaId:
+    """A call keeps its child until that child has rolled back, or turns out to be an unrelated saga."""
+    if call.attempts and call.attempts[-1].outcome not in REFUSALS:
+        return call.child_id
+    return derived_id(parent, call.step if call.direction is ACTION else f"{call.step}-undo", call.attempt + 1)
 
 
 def _trim_attempts(

@@ -11,7 +11,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, assert_never
 
+from msgspec.structs import replace
+
 from amends_coordinator.core import guards
+from amends_coordinator.core.children import room_of
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.forward import pass_point_of_no_return
 from amends_coordinator.core.index.progress import NO_ITEMS
@@ -72,7 +75,7 @@ def _advance_step(draft: Draft, step: StepPlan) -> Failure | None:
             case ForEachPlan():
                 _advance_items(draft, step.form, action)
             case SingleCallPlan() | PollPlan() | UndoOnlyPlan():
-                pass  # these never wait
+                pass  # these wait only for a child saga
             case _:
                 assert_never(step.form)
     return failure
@@ -86,7 +89,7 @@ def stop_flow(draft: Draft) -> None:
         if isinstance(step.form, UndoOnlyPlan) and (queued := _queued(draft, step)) is not None:
             _start(draft, step, queued)
     for action in draft.actions:
-        if action.state in (QUEUED, WAITING):
+        if action.state is QUEUED or (action.state is WAITING and not action.is_child):
             draft.move(action, IntentMove.DROP)
 
 
@@ -135,6 +138,7 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
     try:
         runs = step.when is None or step.when(draft.payloads)
         count = step.form.count(draft.payloads) if runs and isinstance(step.form, ForEachPlan) else 0
+        delay_us = _length_us(draft, step.form) if runs and isinstance(step.form, SleepPlan) else step.planned_delay_us
     except UnreadableResponseError as error:
         return fail_step(draft, step, action, "UNREADABLE_PAYLOAD", str(error))
     if not runs:
@@ -146,16 +150,36 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
         case UndoOnlyPlan():
             draft.move(action, IntentMove.COMPLETE)
         case SignalPlan() | SleepPlan():
-            draft.move(action, IntentMove.WAIT, last_error="")
-            if step.planned_delay_us and action.response is None:
-                _postpone_deadline(draft, step)
+            return _start_wait(draft, step, action, delay_us)
         case ForEachPlan():
-            if count > MAX_ITEMS:
-                message = f"the list has {count} items; the limit is {MAX_ITEMS}"
-                return fail_step(draft, step, action, "TOO_MANY_ITEMS", message)
-            draft.move(action, IntentMove.WAIT, request=b"%d" % count)
+            return _start_fan_out(draft, step, action, count)
         case _:
             assert_never(step.form)
+    return None
+
+
+def _start_wait(draft: Draft, step: StepPlan, action: Intent, delay_us: int) -> Failure | None:
+    is_forward_only = draft.plan.is_forward_only(step.name)
+    left_us = draft.plan.timeout_us if is_forward_only else draft.saga.deadline_time - draft.at.now
+    if step.reads_time and delay_us >= left_us:
+        message = f"sleep {step.name} would last {delay_us // 1_000_000} s, which is beyond the saga's timeout"
+        return fail_step(draft, step, action, "SLEEP_TOO_LONG", message)
+    draft.move(action, IntentMove.WAIT, last_error="")
+    deadline = draft.saga.deadline_time
+    if delay_us and action.response is None and is_forward_only and draft.at.now < deadline:
+        # Past the point of no return, the saga's timeout only calls an operator, whom a planned delay does not need.
+        draft.change(deadline_time=Instant(deadline + delay_us))
+    return None
+
+
+def _start_fan_out(draft: Draft, step: StepPlan, action: Intent, count: int) -> Failure | None:
+    if count > MAX_ITEMS:
+        message = f"the list has {count} items; the limit is {MAX_ITEMS}"
+        return fail_step(draft, step, action, "TOO_MANY_ITEMS", message)
+    if step.declared.has_child and count > (room := room_of(draft.saga)):
+        message = f"the list has {count} items; the limit on descendants leaves room for {room}"
+        return fail_step(draft, step, action, "TOO_MANY_CHILDREN", message)
+    draft.move(action, IntentMove.WAIT, request=b"%d" % count)
     return None
 
 
@@ -163,11 +187,11 @@ def _schedule(draft: Draft, action: Intent) -> None:
     draft.put(draft.move(action, IntentMove.START), next_attempt_time=draft.at.now)
 
 
-def _postpone_deadline(draft: Draft, step: StepPlan) -> None:
-    """Past the point of no return, the saga's timeout only calls an operator, whom a planned delay does not need."""
-    deadline, now = draft.saga.deadline_time, draft.at.now
-    if draft.plan.is_forward_only(step.name) and now < deadline:
-        draft.change(deadline_time=Instant(deadline + step.planned_delay_us))
+def _length_us(draft: Draft, sleep: SleepPlan) -> int:
+    """Return how long a sleep would last if it began now."""
+    if sleep.read_us is None:
+        return sleep.duration_us
+    return max(0, sleep.read_us(draft.payloads) - (draft.at.now if sleep.is_until else 0))
 
 
 def _start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:
@@ -180,7 +204,10 @@ def _start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:
 
 
 def _advance_sleep(draft: Draft, sleep: SleepPlan, action: Intent) -> None:
-    if guards.sleep_has_ended(_start_timer(draft, action, sleep.duration_us), draft.at.now):
+    length_us = _length_us(draft, sleep)
+    if sleep.is_until and length_us and action.next_attempt_time != draft.at.now + length_us:
+        action = replace(action, next_attempt_time=None)  # a time from the data does not move with a clock or a restore
+    if guards.sleep_has_ended(_start_timer(draft, action, length_us), draft.at.now):
         draft.move(action, IntentMove.COMPLETE)
 
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import AddStep, ClientSession, Report
     from amends_coordinator.core.model.events import AttemptEnded, EventContext
     from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.links import ChildFacts, Parent
     from amends_coordinator.core.model.plan import CallPlan, ForEachPlan, Plan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
     from amends_coordinator.core.model.step_sets import StepSet
@@ -250,7 +251,7 @@ def may_double(step: StepPlan, intent: Intent, static_participants: frozenset[st
     if not intent.unsettled or intent.direction is Direction.LOOKUP or step.kind is StepKind.READ_ONLY:
         return False
     assumed = intent.participant in static_participants and not step.call(intent.direction).guarantee_declared
-    return assumed or step.guarantee is Guarantee.NONE
+    return (assumed or step.guarantee is Guarantee.NONE) and not intent.is_child
 
 
 def may_have_been_sent(intent: Intent) -> bool:
@@ -343,3 +344,28 @@ def is_only_attempt(action: Intent) -> bool:
 def has_free_slot(for_each: ForEachPlan, running: int) -> bool:
     """Whether a fan-out may start another item's action or compensation (L2)."""
     return running < for_each.concurrency
+
+
+def must_abort_child(saga: Saga, call: Intent) -> bool:
+    """Whether a saga no longer wants its child. A child that is a compensation must finish."""
+    return saga.state in ROLLING_BACK and call.direction is Direction.ACTION
+
+
+def child_is_undone(child: Saga) -> bool:
+    """Whether a child counts as a rejection. One whose rollback has not ended may still have effects (S4)."""
+    return child.state is SagaState.COMPENSATED
+
+
+def child_passes_doubt(child: ChildFacts) -> bool:
+    """Whether a child's end makes its parent's outcome rest on an assumption (S4)."""
+    return child.unproven
+
+
+def is_own_child(found: Saga, link: Parent) -> bool:
+    """Whether the saga that has a derived id was started for this call. A client may use any id."""
+    return found.links is not None and found.links.parent == link
+
+
+def is_current_child(call: Intent, child: ChildFacts) -> bool:
+    """Whether a report is from the child that a call waits for. After a rejection, a retry starts another one."""
+    return call.child_id == child.id and call.attempts[-1].outcome not in REFUSALS

@@ -33,7 +33,7 @@ class IntentMove(FastStrEnum):
     QUEUE = "an operator retried the step, or its signal arrived"
     START = "the step may run"
     SKIP = "the step's condition is false"
-    WAIT = "the step sleeps, or needs its signal or its items"
+    WAIT = "the step sleeps, or needs its signal, its items or its child"
     TIME_OUT = "a wait continues without its signal"
     COMPLETE = "the step is done without a call"
     FAIL = "a best-effort step did not succeed"
@@ -88,6 +88,10 @@ INTENT_TRANSITIONS: dict[tuple[IntentState, IntentMove], IntentState] = {
     (IntentState.WAITING, IntentMove.FAIL): IntentState.FAILED,
     (IntentState.WAITING, IntentMove.PARK): IntentState.PARKED,
     (IntentState.WAITING, IntentMove.DROP): IntentState.DROPPED,
+    # A call waits for its child saga. It becomes pending again in order to abort the child.
+    (IntentState.PENDING, IntentMove.WAIT): IntentState.WAITING,
+    (IntentState.WAITING, IntentMove.ANSWERED_OK): IntentState.SUCCEEDED,
+    (IntentState.WAITING, IntentMove.CALL_AGAIN): IntentState.PENDING,
 }
 
 

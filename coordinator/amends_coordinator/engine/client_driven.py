@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, TypeGuard
 from cachetools import LRUCache
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.children import with_links
 from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.decide import decide
@@ -95,6 +96,8 @@ class ClientRunner:
             baggage=request.baggage,
             metadata=request.metadata,
         )
+        if plan.on_dead_letter is not None:
+            saga = with_links(saga, None)
         new = NewSaga(
             saga=decide(saga, Started(at)).saga,
             start_token=self._ids.token(),

@@ -19,6 +19,7 @@ from amends_coordinator.core.command_rules import decide_command, needs_lookup_f
 from amends_coordinator.core.commands import (
     CommandRefusedError,
     Refusal,
+    ReportChildren,
     RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
@@ -37,7 +38,7 @@ from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
 
-    from amends_coordinator.core.commands import Command
+    from amends_coordinator.core.commands import ChildReport, Command
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, StepName
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
@@ -60,11 +61,11 @@ LOOKUP_MARGIN_S = 3.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandRequest:
-    """The parts of a request that go into its audit entry."""
+    """The parts of a request that go into its audit entry. A request without an `actor` has none."""
 
     method: str
     saga_id: SagaId
-    actor: Actor
+    actor: Actor | None
     letter_id: DeadLetterId | None = None
     details: Mapping[str, object] = field(default_factory=dict[str, object])
 
@@ -81,7 +82,8 @@ class CommandRunner:
     async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
         now = self._context.clock.now()
         cause = abort_failure(clean_text(actor.reason), now)
-        audit = self._audit(CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor), now, self._ids.token())
+        request = CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor)
+        audit = self._audit(request, actor, now, self._ids.token())
         answer = await self._shielded.run(self._request_abort(saga_id, cause, audit, driver))
         if answer is None:
             return None
@@ -132,6 +134,11 @@ class CommandRunner:
         request = CommandRequest(method=SIGNAL_METHOD, saga_id=saga_id, actor=actor, details={"step": step})
         signal = partial(Signal, step=step, payload=payload, arrival_time=arrival_time or self._context.clock.now())
         return await self._execute(request, lambda: signal(at=self._context.event_context()))
+
+    async def report(self, saga_id: SagaId, reports: tuple[ChildReport, ...]) -> None:
+        """Write the reports of children to their parent."""
+        request = CommandRequest(method="", saga_id=saga_id, actor=None)
+        await self._execute(request, lambda: ReportChildren(at=self._context.event_context(), reports=reports))
 
     async def run_now(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
         request = CommandRequest(method="RunSagaNow", saga_id=saga_id, actor=actor)
@@ -210,9 +217,9 @@ class CommandRunner:
             if isinstance(command, Signal) and stored.paused_time is not None:
                 command = replace(command, is_paused=True)
             decision = decide_command(stored.saga if stored.paused_time is None else with_doubt(stored.saga), command)
-            if isinstance(command, Signal) and not decision.changed:
+            if isinstance(command, Signal | ReportChildren) and not decision.changed:
                 return stored
-            audit = self._audit(request, command.at.now, audit_id)
+            audit = request.actor and self._audit(request, request.actor, command.at.now, audit_id)
             try:
                 version = await self._shielded.run(self._append(stored, decision, audit))
             except SupersededError as superseded:
@@ -244,10 +251,12 @@ class CommandRunner:
             self._request_reload(saga_id)
         return answer
 
-    async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry) -> int:
+    async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry | None) -> int:
         with self._reload_after_outage(seen.saga.id):
             version = await self._context.ledger.append_command(_write(decision, seen.version, audit), audit)
         self._request_reload(seen.saga.id)
+        for intent in decision.records.intents if audit is None else ():  # a report ends an attempt
+            self._context.telemetry.intent_moved(decision.saga, intent)
         self._context.emit(decision, before=seen.saga.state)
         return version
 
@@ -284,15 +293,15 @@ class CommandRunner:
             if over or loop.time() >= end_s:
                 return stored
 
-    def _audit(self, request: CommandRequest, now: Instant, audit_id: str) -> AuditEntry:
+    def _audit(self, request: CommandRequest, actor: Actor, now: Instant, audit_id: str) -> AuditEntry:
         return AuditEntry(
             id=audit_id,
             saga_id=request.saga_id,
             dead_letter_id=request.letter_id,
             verb=request.method,
-            actor=request.actor.actor,
-            claimed_actor=request.actor.claimed_actor,
-            reason=request.actor.reason,
+            actor=actor.actor,
+            claimed_actor=actor.claimed_actor,
+            reason=actor.reason,
             details=json.dumps(dict(request.details)),
             created_time=now,
         )
@@ -304,13 +313,13 @@ def _require_saga(request: CommandRequest, stored: StoredSaga | None) -> StoredS
     return stored
 
 
-def _write(decision: Decision, seen_version: int, audit: AuditEntry) -> Write:
+def _write(decision: Decision, seen_version: int, audit: AuditEntry | None) -> Write:
     return Write(
         saga=decision.saga,
         seen_version=seen_version,
         intents=decision.records.intents,
         dead_letters=decision.records.dead_letters,
-        is_signal=audit.verb == SIGNAL_METHOD and not decision.records.dead_letters,
+        is_signal=audit is not None and audit.verb == SIGNAL_METHOD and not decision.records.dead_letters,
     )
 
 

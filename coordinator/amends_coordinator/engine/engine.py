@@ -17,6 +17,7 @@ from amends_coordinator.engine.execution.lease import Lease
 from amends_coordinator.engine.execution.probation import Probation
 from amends_coordinator.engine.execution.quotas import Quotas
 from amends_coordinator.engine.execution.supervisor import Supervisor
+from amends_coordinator.engine.relatives import Relatives
 from amends_coordinator.engine.starter import Starter
 from amends_coordinator.engine.watch import WatchHub
 
@@ -72,10 +73,12 @@ class Engine:
         self._catalog, self._ids = catalog, ids
         quota = max(1, int(settings.max_running_sagas * QUOTA_FRACTION))
         self._quotas = Quotas(quota, self._context.clock, self._context.memory, on_slots_freed=self._quota_freed)
+        self.commands = CommandRunner(self._context, ids, request_reload=self.request_reload)
         self._supervisor = Supervisor(
             self._context,
             catalog,
             quotas=self._quotas,
+            relatives=Relatives(self._context, catalog, self, self.commands),
             probation=Probation(on_cleared=self._quota_freed),
             on_write=self._saga_written,
             on_unload=self._saga_unloaded,
@@ -99,7 +102,6 @@ class Engine:
         self.clients = ClientRunner(
             self._context, ids=ids, catalog=catalog, supervisor=self._supervisor, watch_hub=self._watch_hub
         )
-        self.commands = CommandRunner(self._context, ids, request_reload=self.request_reload)
 
     @property
     def last_pass_time(self) -> Instant | None:

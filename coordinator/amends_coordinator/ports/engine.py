@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.links import Parent
+    from amends_coordinator.core.model.saga import Failure, Saga
     from amends_coordinator.core.model.states import Resolution
     from amends_coordinator.ports.ledger import Started, StoredSaga
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
@@ -64,7 +65,10 @@ class Actor:
 
 
 class StartRequest(Struct, frozen=True, kw_only=True):
-    """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated."""
+    """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated.
+
+    With `abort`, the saga is stored as if it had been aborted before its first step.
+    """
 
     saga_id: SagaId | None
     definition: StoredDefinition
@@ -74,6 +78,8 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     tracestate: str = ""
     baggage: str = ""
     metadata: Metadata = ()
+    parent: Parent | None = None
+    abort: Failure | None = None
 
 
 class BuildRequest(Struct, frozen=True, kw_only=True):

@@ -290,7 +290,7 @@ def _attempt_of_last_error(intent: Intent) -> Attempt | None:
 
 
 def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, was_blocked: bool) -> Iterator[_SpanData]:
-    if intent.state is IntentState.PENDING and _runs_after_end(saga, intent.step):
+    if intent.state in (IntentState.PENDING, IntentState.WAITING) and _runs_after_end(saga, intent.step):
         return
     step = saga.plan.by_name[intent.step]
     if intent.direction is Direction.ACTION and (intent.bypassed or not step.has_action):
@@ -324,8 +324,8 @@ def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, wa
             events.append(_Event(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
         name, kind = intent.method, SpanKind.CLIENT
-        if intent.by_client:
-            name, kind = "client effect", SpanKind.INTERNAL
+        if intent.by_client or intent.is_child:
+            name, kind = intent.method or "client effect", SpanKind.INTERNAL
             attributes = {key: value for key, value in attributes.items() if not key.startswith("rpc.")}
         else:  # The ledger stores no addresses. The convention asks for a name of the group of instances.
             attributes[names.SERVER_ADDRESS] = attributes.get(names.TRACE_PARTICIPANT, intent.method.partition("/")[0])

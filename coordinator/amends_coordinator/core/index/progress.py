@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent, IntentKey
 
 _QUEUED, _WAITING, _SUCCEEDED = IntentState.QUEUED, IntentState.WAITING, IntentState.SUCCEEDED
+_RUNNING = frozenset({PENDING, _WAITING, IntentState.UNKNOWN})
 _BEFORE_ALL = -(1 << 63)
 
 
@@ -34,6 +35,8 @@ class Timer(FastStrEnum):
     EFFECT = "pending effects: first those whose attempt is closed, then the others by their deadline"
     SIGNAL = "sleeps and waits for a signal, by their end"
     BEST_EFFORT = "pending calls of best-effort steps"
+    CHILD = "calls that wait for their child saga"
+    BLOCKED_CHILD = "those of them whose child needs an operator"
 
 
 RETRY, DEADLINE, KEY_EXPIRY, SIGNAL = Timer.RETRY, Timer.DEADLINE, Timer.KEY_EXPIRY, Timer.SIGNAL
@@ -125,7 +128,7 @@ class SagaIndex:
         items = replace(
             _with_ended_item(items, item, action) if item.best_effort else items,
             started=with_member(items.started, member, state is not _QUEUED),
-            running=with_member(items.running, member, state is PENDING or state is IntentState.UNKNOWN),
+            running=with_member(items.running, member, state in _RUNNING),
             done=with_member(items.done, member, is_done(view.plan, action)),
             responded=with_member(items.responded, member, action.response is not None and not action.bypassed),
         )
@@ -154,6 +157,8 @@ def is_done(plan: Plan, action: Intent) -> bool:
 def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
     retry_time = intent.next_attempt_time
     if intent.state is _WAITING:
+        if intent.is_child:
+            return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0)] if intent.last_error else [(Timer.CHILD, 0)]
         return [] if retry_time is None else [(SIGNAL, retry_time)]
     timers: list[tuple[Timer, int]] = [(Timer.BEST_EFFORT, 0)] if step.best_effort else []
     call = step.action if intent.direction is ACTION else step.call(intent.direction)

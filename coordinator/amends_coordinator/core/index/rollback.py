@@ -35,7 +35,7 @@ class UndoStatus(Enum):
 
     DONE = "nothing is owed"
     OWED = "the compensation waits for those of dependent steps"
-    IN_PROGRESS = "a call is in flight or in backoff"
+    IN_PROGRESS = "a call is in flight, in backoff or waiting for its child"
     STALLED = "an outage has lasted for the call's whole budget, and it is still retried"
     PARKED = "an operator must decide"
 
@@ -144,7 +144,9 @@ class RollbackIndex:
 
 
 def _lists(plan: Plan, call: Intent) -> list[tuple[Calls, int]]:
-    """Return the lists that hold a pending call."""
+    """Return the lists that hold a pending call. Only the steps before a child wait for it."""
+    if plan.child_call_count and call.is_child:
+        return []
     lists = [] if call.direction is ACTION or is_stalled(plan, call) else [(Calls.AWAITED, 0)]
     if call.direction is _COMPENSATION:
         return lists
@@ -174,6 +176,8 @@ def _sets_of(view: SagaRows, step: StepPlan) -> UndoSets:
 def _undo_status(
     view: SagaRows, step: StepPlan, action: Intent | None, compensation: Intent | None, *, undoable: bool
 ) -> UndoStatus:
+    if view.plan.child_call_count and any(call is not None and call.awaits_child for call in (action, compensation)):
+        return _IN_PROGRESS
     if action is None or step.kind is StepKind.READ_ONLY:
         return _DONE
     if action.state is _PARKED:

@@ -15,6 +15,7 @@ from amends_coordinator.core.model.states import Outcome
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from amends_coordinator.core.model.links import ChildFacts
     from amends_coordinator.core.model.plan import CallPlan
 
 WIRING_CODES = frozenset({"UNIMPLEMENTED", "PERMISSION_DENIED", "UNAUTHENTICATED"})
@@ -49,6 +50,7 @@ class AttemptResult:
         full_limit: The limit, such as "threads", for which the participant turned the call away.
         queued_us: How long the attempt waited for a slot.
         others_answered: It timed out while its instance replied to other calls, so only its handler is slow.
+        child: Set if the call is a saga, and that saga exists.
     """
 
     outcome: Outcome
@@ -70,6 +72,7 @@ class AttemptResult:
     full_limit: str = field(default="", compare=False)
     others_answered: bool = field(default=False, compare=False)
     queued_us: int = field(default=0, compare=False)
+    child: ChildFacts | None = field(default=None, compare=False)
 
 
 def classify(status_code: str, trailers: Mapping[str, str | bytes], *, parses: bool) -> Outcome:

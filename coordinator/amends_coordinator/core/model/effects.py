@@ -60,6 +60,10 @@ class Finish(Struct, frozen=True):
     state: SagaState
 
 
+class Deliver(Struct, frozen=True):
+    """Send what the saga owes its parent and its dead letter handler, and report that as `Delivered`."""
+
+
 class IgnoreLateAnswer(Struct, frozen=True):
     """Drop and count an answer to a closed attempt. Nothing is written."""
 
@@ -69,7 +73,7 @@ class IgnoreLateAnswer(Struct, frozen=True):
 
 
 Call: TypeAlias = CallAction | CallCompensation | CallLookup
-Effect: TypeAlias = Call | CancelCall | WakeAt | Park | Finish | IgnoreLateAnswer
+Effect: TypeAlias = Call | CancelCall | WakeAt | Park | Finish | Deliver | IgnoreLateAnswer
 
 CALL_OF: dict[Direction, type[CallAction] | type[CallCompensation] | type[CallLookup]] = {
     Direction.ACTION: CallAction,

@@ -12,6 +12,7 @@ from amends_coordinator.core.model.states import Direction
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.client import ClientRequest
+    from amends_coordinator.core.model.links import Links
 
 
 class Uptime(Struct, frozen=True):
@@ -105,4 +106,11 @@ class ClientRequested(Struct, frozen=True):
     request: ClientRequest
 
 
-Event: TypeAlias = Started | Adopted | Woken | AttemptEnded | BindingFailed | DriverFailed | ClientRequested
+class Delivered(Struct, frozen=True):
+    """Other sagas have durably received what `links` records."""
+
+    at: EventContext
+    links: Links
+
+
+Event: TypeAlias = Started | Adopted | Woken | AttemptEnded | BindingFailed | DriverFailed | ClientRequested | Delivered

@@ -271,6 +271,16 @@ class StepPlan:
         return self.form.timeout_us if isinstance(self.form, SignalPlan) and self.form.continues_on_timeout else 0
 
     @property
+    def reads_time(self) -> bool:
+        """Whether the step is a sleep whose time is in the saga's data."""
+        return isinstance(self.form, SleepPlan) and self.form.read_us is not None
+
+    @property
+    def has_child(self) -> bool:
+        """Whether the action or the compensation is a saga."""
+        return any(call is not None and call.child is not None for call in (self.action, self.compensation))
+
+    @property
     def has_action(self) -> bool:
         """Whether the step's own intent stands for a call or a client's effect."""
         match self.form:
@@ -484,8 +494,12 @@ class Plan:
     @cached_property
     def longest_timeout_us(self) -> int:
         """The timeout, plus the planned delays that postpone it past the point of no return."""
-        delays = (step for step in self.steps if step.planned_delay_us and self.is_forward_only(step.name))
-        return self.timeout_us + sum(step.planned_delay_us for step in delays)
+        late = (step for step in self.steps if self.is_forward_only(step.name))
+        return self.timeout_us + sum(self.timeout_us if step.reads_time else step.planned_delay_us for step in late)
+
+    @cached_property
+    def needs_link_format(self) -> bool:
+        return bool(self.child_call_count or self.on_dead_letter) or any(step.reads_time for step in self.steps)
 
     @cached_property
     def needs_wait_format(self) -> bool:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, Metadata, NodeId, SagaId, StepName
 from amends_coordinator.core.model.layered_map import LayeredMap
-from amends_coordinator.core.model.plan import Payloads
+from amends_coordinator.core.model.plan import CHILD_PREFIX, Payloads
 from amends_coordinator.core.model.rows import Rows
 from amends_coordinator.core.model.states import (
     ACTION,
@@ -28,12 +28,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from amends_coordinator.core.model.client import ClientSession
+    from amends_coordinator.core.model.links import Links
     from amends_coordinator.core.model.plan import Plan
 
 FIRST_ATTEMPTS_KEPT = 5
 LAST_ATTEMPTS_KEPT = 20
 
-FORMAT = 4
+FORMAT = 5
 """The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
 
 A saga has format 1 until it needs a rule that older nodes lack.
@@ -47,6 +48,9 @@ WAIT_FORMAT = 3
 
 BUILD_FORMAT = 4
 """Adds definitions with `built_by`, which older nodes cannot compile."""
+
+LINK_FORMAT = 5
+"""Adds child sagas, dead letter handlers, and sleeps whose time is in the saga's data."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
@@ -99,6 +103,8 @@ class Attempt(Struct, frozen=True, kw_only=True):
     """Its outcome was unknown in a restored backup. See `core.restore`."""
     instances: tuple[str, ...] = ()
     """The instances that may have run the action, if the step can be undone and declares no barrier."""
+    child_id: SagaId = SagaId("")
+    """The saga that it starts or waits for, if the call is a saga."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):
@@ -109,7 +115,7 @@ class Intent(Struct, frozen=True, kw_only=True):
         attempt: The latest attempt's number, from 1. It is 0 if none was announced or the request could not be built.
         next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight. For a `WAITING` intent,
             when the wait times out or the sleep ends.
-        unsettled: An attempt had an unknown outcome that nothing has since proven.
+        unsettled: An attempt had an unknown outcome that nothing has since proven, or its child may be running.
         spent_us: The time charged to the budget.
         spent_attempts: The attempts charged to the budget, if it limits them.
         error_metadata: The last error's metadata. Only client-driven sagas keep it, to repeat it to the client.
@@ -150,6 +156,21 @@ class Intent(Struct, frozen=True, kw_only=True):
     def by_client(self) -> bool:
         """Whether this is an effect that the client performs, rather than a call."""
         return not self.method
+
+    @property
+    def is_child(self) -> bool:
+        """Whether the call is a saga."""
+        return self.method.startswith(CHILD_PREFIX)
+
+    @property
+    def child_id(self) -> SagaId:
+        """The saga that the latest attempt starts or waits for, or ""."""
+        return self.attempts[-1].child_id if self.attempts else SagaId("")
+
+    @property
+    def awaits_child(self) -> bool:
+        """Whether the call is a saga that is being started, aborted or waited for."""
+        return (self.state is PENDING or self.state is IntentState.WAITING) and self.is_child
 
     @property
     def bypassed(self) -> bool:
@@ -342,6 +363,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     baggage: str = ""
     metadata: Metadata = ()
     client: ClientSession | None = None
+    links: Links | None = None
     format: int = 1
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.children import owes_delivery
+from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Outcome
@@ -105,6 +107,8 @@ class Admission:
 
     def waits_for(self, saga: Saga, names: tuple[str, ...]) -> WaitReason | None:
         """Return the queue to store as `Write.waits_for`."""
+        if saga.links is not None and owes_delivery(SagaView(saga)):
+            return None
         return self.hold_queue(saga) or self.reservation.waits_for(saga, names)
 
     def quota_name(self, request: CallRequest) -> str:

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.probation import Probation
     from amends_coordinator.engine.execution.quotas import Quotas
+    from amends_coordinator.engine.relatives import Relatives
 
 INITIAL_BACKOFF_S = 0.1
 MAX_BACKOFF_S = 30.0
@@ -72,6 +73,7 @@ class Supervisor:
         catalog: Catalog,
         *,
         quotas: Quotas,
+        relatives: Relatives,
         probation: Probation,
         on_write: Callable[[StoredSaga], None],
         on_unload: Callable[[], None],
@@ -80,6 +82,7 @@ class Supervisor:
         self._context = context
         self._catalog = catalog
         self._quotas = quotas
+        self._relatives = relatives
         self.probation = probation
         self._on_write = on_write
         self._on_unload = on_unload
@@ -152,7 +155,9 @@ class Supervisor:
     ) -> Coroutine[object, object, None]:
         """Register the driver before it runs, so that `stop` and readers can find it."""
         saga_id = stored.saga.id
-        driver = Driver(stored, definition, self._context, reservation=reservation, on_write=self._on_write)
+        driver = Driver(
+            stored, definition, self._context, self._relatives, reservation=reservation, on_write=self._on_write
+        )
         if self._stopping:
             driver.drain()
         if saga_id in self._reload_requests:

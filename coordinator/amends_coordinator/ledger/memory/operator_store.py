@@ -39,19 +39,20 @@ if TYPE_CHECKING:
 
 
 class MemoryOperatorStore(MemoryAccess):
-    async def append_command(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
         await self._writing()
         record = self.store.records.get(write.saga.id)
         if record is None:
             raise WriteRefusedError(f"saga {write.saga.id} was not changed: the ledger has no saga with this id")
-        if audit.id in self.store.audit:
+        if audit is not None and audit.id in self.store.audit:
             return record.stored.version
         apply = merged if record.stored.version == write.seen_version else _merged_signal
         if (saga := apply(record.stored.saga, write)) is None:
             raise SupersededError(self._readable(record.stored))
         _change(record, saga)
         record.goes_first, record.waits_for = goes_first(write.saga), write.waits_for
-        self.store.audit[audit.id] = audit
+        if audit is not None:
+            self.store.audit[audit.id] = audit
         return record.stored.version
 
     async def request_abort(

@@ -27,6 +27,7 @@ from amends_coordinator.core.model.ids import (
     StepName,
     declared_name,
 )
+from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import (
     Attempt,
@@ -110,6 +111,7 @@ def stored_saga(
         baggage=row["baggage"],
         metadata=_metadata(row["call_metadata"]),
         client=None if session is None else msgspec.json.decode(session, type=ClientSession),
+        links=None if row["links"] is None else msgspec.json.decode(row["links"], type=Links),
         format=row["format"],
     )
     owner = None if row["is_released"] else row["owner"]
@@ -204,6 +206,7 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
         barrier_missing=found.get("barrier_missing", False),
         restored=found.get("restored", False),
         instances=tuple(found.get("instances", ())),
+        child_id=SagaId(found.get("child_id", "")),
     )
 
 

@@ -41,7 +41,7 @@ SAGA_CHANGES = (
     "state", "version", "written_by", "due_time", "point_of_no_return_passed", "abort_requested", "unproven",
     "attention_required", "compensations_owed", "output", "failure_step", "failure_reason", "failure_code",
     "failure_message", "failure_time", "updated_time", "progress_time", "ended_time", "deadline_time",
-    "goes_first", "waits_for", "client_session", "failure_metadata", "format",
+    "goes_first", "waits_for", "client_session", "failure_metadata", "format", "links",
 )  # fmt: skip
 """The saga columns that decisions can change."""
 
@@ -115,7 +115,7 @@ def saga_update(write: Write, written_by: str, instant: EncodeInstant) -> Row:
 
 _non_progress_fields = attrgetter(
     "state", "point_of_no_return_passed", "abort_requested", "unproven", "attention_required", "compensations_owed",
-    "output", "failure", "ended_time", "deadline_time", "client", "format",
+    "output", "failure", "ended_time", "deadline_time", "client", "format", "links",
 )  # fmt: skip
 
 
@@ -188,6 +188,7 @@ def _saga_changes(content: NewSaga | Write, version: int, written_by: str, insta
         None if saga.client is None else msgspec.json.encode(saga.client).decode(),
         "" if failure is None else _metadata_to_json(failure.metadata),
         saga.format,
+        None if saga.links is None else msgspec.json.encode(saga.links).decode(),
     )
 
 
@@ -380,6 +381,8 @@ def _attempt(attempt: Attempt) -> str:
         start += ',"restored":true'
     if attempt.instances:
         start += f',"instances":[{",".join(map(quoted, attempt.instances))}]'
+    if attempt.child_id:
+        start += f',"child_id":{quoted(attempt.child_id)}'
     if attempt.end_time is None:
         return start + "}"
     end = f'{start},"end":"{instant_to_text(attempt.end_time)}","code":{quoted(clean(attempt.status_code))}'

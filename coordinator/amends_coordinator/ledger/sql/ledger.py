@@ -472,7 +472,7 @@ class SqlLedger:
     async def participants(self) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
         return await self._opened().pool.run(reads.participants)
 
-    async def append_command(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
         saga_id = write.saga.id
         version = await self._retry_while_locked(
             saga_id, lambda connection: commands.append_command(connection, self._dialect, write, audit)

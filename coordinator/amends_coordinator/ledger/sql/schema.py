@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0022"
+REVISION = "0023"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -244,6 +244,13 @@ saga = Table(
     Column("client_session", Text(), nullable=True, comment="A client-driven saga's driver and idle timeout, as JSON."),
     _added("call_metadata", Text(), "", "The headers of every call, as JSON; empty: none."),
     _added("failure_metadata", Text(), "", "The first cause's ErrorInfo metadata, as JSON; empty: none."),
+    Column(
+        "links",
+        Text(),
+        nullable=True,
+        comment="Its parent, and what it has told that parent and its dead letter handler, as JSON; null: it has "
+        "neither.",
+    ),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
     ),

@@ -66,8 +66,10 @@ class OperatorStore(Protocol):
     writes to that saga.
     """
 
-    async def append_command(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
         """Apply an operator command and return the saga's version. A resend of the same audit entry changes nothing.
+
+        A child's report has no audit entry, so its resend is superseded.
 
         Raises:
             SupersededError: The saga's version has changed. Nothing was applied.

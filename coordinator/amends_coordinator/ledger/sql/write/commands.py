@@ -57,22 +57,21 @@ class SagaLockedError(LedgerError):
     """Another session has locked the saga's row. Retry shortly."""
 
 
-def append_command(connection: Connection, dialect: SqlDialect, write: Write, audit: AuditEntry) -> int | None:
+def append_command(connection: Connection, dialect: SqlDialect, write: Write, audit: AuditEntry | None) -> int | None:
     """Apply an operator command. Returns the saga's version, or None if the saga changed or is missing."""
     row = _locked(connection, write.saga.id)
     if row is None:
         return None
     version: int = row["version"]
-    if is_audited(connection, audit):
+    if audit is not None and is_audited(connection, audit):
         return version
-    if version != write.seen_version:
-        is_running = row["state"] == SagaState.RUNNING and not row["abort_requested"]
-        if not (write.is_signal and is_running and _merge_signal(connection, dialect, write)):
-            return None
+    is_running = row["state"] == SagaState.RUNNING and not row["abort_requested"]
+    if version == write.seen_version:
+        _store(connection, dialect, write)
+    elif not (write.is_signal and is_running and _merge_signal(connection, dialect, write)):
+        return None
+    if audit is not None:
         put_audit(connection, audit)
-        return version + 1
-    _store(connection, dialect, write)
-    put_audit(connection, audit)
     return version + 1
 
 

@@ -1,0 +1,195 @@
+"""The rules between a saga and its children. `docs/concepts/child-sagas.md` states them for users.
+
+The parent announces a child like any call. The engine's attempt makes sure that the child exists, aborts it if the
+parent rolls back, and returns its status. Such an attempt is idempotent, so it is repeated without a budget. The intent
+then waits, with its attempt open. The child stays due until a command has written its new status to that intent.
+
+Each saga may have fan-outs of at most `room` children, and divides that number among them. A call that is a saga
+therefore runs at most the first saga's `room` times, which keeps the total within `MAX_DESCENDANTS`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.budget import backoff_us
+from amends_coordinator.core.index.progress import Timer
+from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.links import ChildFacts, Links, Parent
+from amends_coordinator.core.model.plan import MAX_DESCENDANTS
+from amends_coordinator.core.model.saga import LINK_FORMAT
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome, SagaState
+from amends_coordinator.core.settle import failure_of, schedule_retry
+from amends_coordinator.core.transitions import IntentMove
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.commands import ChildReport
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.plan import ChildPlan
+    from amends_coordinator.core.model.saga import Failure, Intent, Saga
+
+
+def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure | None:
+    """Apply the result of an attempt or a report to a pending or waiting call. A failure asks for a rollback."""
+    child = answer.child
+    if child is not None and plan_of(draft.saga, call).detached:
+        child, answer = None, AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
+    if child is not None and guards.child_passes_doubt(child):
+        draft.change(unproven=True)
+    if answer.outcome is Outcome.SUCCEEDED:
+        response = answer.response or call.response or b""  # see `apply_report`
+        closed = draft.close_attempt(call, answer)
+        draft.move(closed, IntentMove.ANSWERED_OK, response=response, unsettled=False, last_error="")
+    elif answer.outcome is Outcome.REJECTED_SEALED:
+        return _reject(draft, draft.put(draft.close_attempt(call, answer), unsettled=False), answer)
+    elif child is None:
+        _start_again(draft, draft.close_attempt(call, answer), answer)
+    elif child.may_abort and guards.must_abort_child(draft.saga, call):
+        recall(draft, call)
+    elif call.state is IntentState.WAITING:
+        draft.put(call, last_error=answer.message)
+    else:
+        draft.move(call, IntentMove.WAIT, unsettled=True, last_error=answer.message)
+    return None
+
+
+def apply_report(draft: Draft, report: ChildReport) -> Failure | None:
+    """Apply what a child has sent. A repeated report, or that of an earlier child of the same call, changes nothing."""
+    call, answer = draft.intent(report.step, report.direction), report.answer
+    if call is None or answer.child is None or not guards.is_current_child(call, answer.child):
+        return None
+    if call.awaits_child:
+        return settle_child(draft, call, answer)
+    if call.state is IntentState.PARKED and answer.response is not None:
+        draft.put(call, response=answer.response)  # retention may remove the output before an operator retries
+    return None
+
+
+def _reject(draft: Draft, call: Intent, answer: AttemptResult) -> Failure | None:
+    step = draft.plan.by_name[call.step]
+    if call.direction is ACTION and step.best_effort:
+        draft.move(call, IntentMove.FAIL)
+    elif call.direction is ACTION and guards.may_be_rejected(draft.plan, step):
+        draft.move(call, IntentMove.REJECT)
+        return failure_of(draft, call, answer)
+    else:
+        draft.park(call, DeadLetterReason.REFUSED)
+    return None
+
+
+def _start_again(draft: Draft, call: Intent, answer: AttemptResult) -> None:
+    """Retry an attempt that was held, met a ledger error, or found an unrelated saga under its id."""
+    may_exist = answer.outcome is Outcome.UNKNOWN or (call.unsettled and answer.outcome is Outcome.NOT_SENT)
+    call = draft.put(call, unsettled=may_exist)
+    if guards.must_abort_child(draft.saga, call) and not may_exist:
+        draft.move(call, IntentMove.DROP)
+    else:
+        retry = draft.plan.by_name[call.step].call(call.direction).retry
+        schedule_retry(draft, call, backoff_us(retry, call.attempt, draft.at.fraction))
+
+
+def stop_child(draft: Draft, action: Intent) -> None:
+    """Make the abort of a child due. An attempt in flight decides when it ends."""
+    if action.in_flight:
+        return
+    if action.unsettled:
+        recall(draft, action)
+    else:
+        draft.move(action, IntentMove.DROP)
+
+
+def recall(draft: Draft, call: Intent) -> None:
+    """End the wait for a child that may be running, and make another attempt due."""
+    if call.attempts[-1].end_time is None:
+        message = f"child saga {call.child_id} had not ended"
+        call = draft.close_attempt(call, AttemptResult(outcome=Outcome.UNKNOWN, message=message))
+    if call.state is IntentState.WAITING:
+        call = draft.move(call, IntentMove.CALL_AGAIN)
+    draft.put(call, unsettled=True, next_attempt_time=draft.at.now)
+
+
+def plan_of(saga: Saga, call: Intent) -> ChildPlan:
+    """Return the child that a call starts."""
+    child = saga.plan.by_name[call.step].call(call.direction).child
+    if child is None:
+        raise LookupError(f"the {call.direction.lower()} of step {call.step} is not a saga")
+    return child
+
+
+def room_of(saga: Saga) -> int:
+    """Return the most items that a fan-out of children may have in this saga."""
+    parent = saga.links and saga.links.parent
+    return parent.room if parent else MAX_DESCENDANTS // saga.plan.child_call_count
+
+
+def parent_link(saga: Saga, call: Intent) -> Parent:
+    """Return what the child of a call stores about its parent."""
+    group = saga.intent(declared_name(call.step), ACTION) if saga.plan.by_name[call.step].item_of else None
+    return Parent(
+        saga_id=saga.id,
+        step=call.step,
+        direction=call.direction,
+        is_awaited=not plan_of(saga, call).detached,
+        room=room_of(saga) // (group.item_count if group else 1),
+    )
+
+
+def with_links(saga: Saga, parent: Parent | None) -> Saga:
+    """Prepare a new saga that has a parent, or whose plan `needs_link_format`."""
+    is_linked = parent is not None or saga.plan.on_dead_letter is not None
+    return replace(saga, links=Links(parent=parent) if is_linked else None, format=LINK_FORMAT)
+
+
+def waits_for_children(view: SagaView) -> bool:
+    return view.plan.child_call_count > 0 and Timer.CHILD in view.index.timers.lists
+
+
+def status(view: SagaView) -> str:
+    """Return what a parent must know of its child: the final state, or why an operator is needed, or ""."""
+    saga = view.saga
+    if saga.state.ended:
+        return saga.state.value
+    if view.dead_letters.open_count:
+        letter = next(filter(guards.letter_is_open, view.dead_letters))
+        return f"child saga {saga.id} needs an operator: dead letter {letter.id} ({letter.reason})"
+    blocked = view.rows(view.index.timers.entries(Timer.BLOCKED_CHILD))
+    return next((call.last_error for call in blocked), "")
+
+
+def result_of(child: Saga) -> AttemptResult:
+    """Describe a child as the result of its parent's call. The outcome of an unfinished child is unknown."""
+    may_abort = guards.abort_applies(child) and not child.abort_requested
+    facts = ChildFacts(id=child.id, unproven=child.unproven and child.state.ended, may_abort=may_abort)
+    if child.state is SagaState.COMMITTED:
+        return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=child.output or b"", child=facts)
+    if not guards.child_is_undone(child) or (failure := child.failure) is None:
+        return AttemptResult(outcome=Outcome.UNKNOWN, message=status(SagaView(child)), child=facts)
+    return AttemptResult(
+        outcome=Outcome.REJECTED_SEALED,
+        status_code=failure.status_code,
+        reason=failure.reason,
+        message=failure.message,
+        metadata=failure.metadata,
+        child=facts,
+    )
+
+
+def owes_report(view: SagaView) -> bool:
+    """Whether the saga has a parent that lacks its current status."""
+    links = view.saga.links
+    return links is not None and links.parent is not None and links.parent.is_awaited and links.reported != status(view)
+
+
+def owes_notice(view: SagaView) -> bool:
+    """Whether the saga has a dead letter for which its handler's saga may not have started."""
+    links = view.saga.links
+    return links is not None and view.plan.on_dead_letter is not None and links.notified < len(view.dead_letters)
+
+
+def owes_delivery(view: SagaView) -> bool:
+    return owes_notice(view) or owes_report(view)

@@ -1,0 +1,58 @@
+"""What ties a saga to the one that started it, and to the sagas that call its dead letter handler."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+from msgspec import Struct
+
+from amends_coordinator.core.model.ids import SagaId, StepName
+from amends_coordinator.core.model.states import ACTION, Direction
+
+MAX_ID_LENGTH = 128
+DIGEST_LENGTH = 32
+
+
+class Parent(Struct, frozen=True, kw_only=True):
+    """The call that started a saga.
+
+    Attributes:
+        step: Empty if the saga calls the parent's dead letter handler.
+        is_awaited: The parent waits for the outcome.
+        room: The most items that one of the saga's own fan-outs of children may have.
+    """
+
+    saga_id: SagaId
+    step: StepName = StepName("")
+    direction: Direction = ACTION
+    is_awaited: bool = False
+    room: int = 0
+
+
+class Links(Struct, frozen=True, kw_only=True):
+    """A saga's parent, and what the saga has delivered to others. It stays due while it owes a delivery.
+
+    Attributes:
+        reported: The last `children.status` that the parent has stored.
+        notified: The number of dead letters, from the oldest, for which the handler's saga has started.
+    """
+
+    parent: Parent | None = None
+    reported: str = ""
+    notified: int = 0
+
+
+class ChildFacts(Struct, frozen=True, kw_only=True):
+    """What an `AttemptResult` says about a child that exists. `may_abort` is false once an abort would do nothing."""
+
+    id: SagaId
+    unproven: bool = False
+    may_abort: bool = False
+
+
+def derived_id(parent: SagaId, label: str, number: int) -> SagaId:
+    """Return the id for the attempt `number` to start a saga for `parent`. No step name contains a hyphen."""
+    name = f"{parent}~{label}" if number == 1 else f"{parent}~{label}-{number}"
+    if len(name) > MAX_ID_LENGTH:
+        name = f"{name[: MAX_ID_LENGTH - DIGEST_LENGTH - 1]}~{sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]}"
+    return SagaId(name)

@@ -1,0 +1,25 @@
+"""Builds the input of the saga that calls a dead letter handler."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.saga import DeadLetter, Saga
+
+
+def notice_of(saga: Saga, letter: DeadLetter) -> bytes:
+    """Return a serialized `DeadLetterNotice`."""
+    notice = DeadLetterNotice(
+        saga_id=saga.id,
+        step=letter.step,
+        reason=letter.reason.value,
+        message=letter.last_error,
+        dead_letter_id=letter.id,
+        definition_name=saga.plan.name,
+        direction=letter.direction and letter.direction.value,
+        error_reason=letter.error_reason,
+    )
+    return notice.SerializeToString(deterministic=True)

@@ -1,0 +1,188 @@
+"""Does what one saga asks of another: starts and aborts children, reports to parents, and starts dead letter handlers.
+
+All of it is idempotent, and `core.children` keeps the asking saga due until it is done. So nothing here is retried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from contextlib import suppress
+from itertools import count
+from typing import TYPE_CHECKING
+
+from cachetools import LRUCache
+from msgspec.structs import replace
+
+from amends_coordinator.core import children, guards
+from amends_coordinator.core.abort import abort_failure
+from amends_coordinator.core.commands import ChildReport, CommandRefusedError
+from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.links import Links, Parent, derived_id
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.text import clean_text
+from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
+from amends_coordinator.definitions.catalog import DEFAULT_CAPACITY
+from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.definitions.payloads.completion import Sender
+from amends_coordinator.definitions.payloads.notice import notice_of
+from amends_coordinator.ports.engine import (
+    Actor,
+    BuilderUnavailableError,
+    BuildRequest,
+    SagaBusyError,
+    StartRequest,
+    StoppingError,
+)
+from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
+from amends_coordinator.ports.ledger.defaults import Registrant
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
+    from amends_coordinator.core.model.plan import ChildPlan, StoredDefinition
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.definitions.catalog import Catalog
+    from amends_coordinator.engine.commands import CommandRunner
+    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.ports.engine import SagaRunner
+
+_TEMPORARY = LedgerUnavailableError, UnreadableSagaError, SagaBusyError, StoppingError
+
+
+class _Reports:
+    """The reports for one parent that have not been written, and the lock that lets one task write them all."""
+
+    def __init__(self) -> None:
+        self.queued: dict[int, ChildReport] = {}
+        self.lock = asyncio.Lock()
+
+
+class Relatives:
+    """One node's link between its drivers and other sagas."""
+
+    def __init__(self, context: DriverContext, catalog: Catalog, runner: SagaRunner, commands: CommandRunner) -> None:
+        self._context = context
+        self._catalog = catalog
+        self._runner = runner
+        self._commands = commands
+        self._stored: LRUCache[tuple[str, DefinitionVersion], None] = LRUCache(DEFAULT_CAPACITY)
+        self._storing = asyncio.Lock()
+        self._reports: dict[SagaId, _Reports] = {}
+
+    async def call(self, parent: Saga, call: Intent) -> AttemptResult:
+        """Make sure that a call's child exists, abort it if the parent rolls back, and describe it."""
+        if hold := self._context.holds.covering(parent.plan.name, ""):
+            return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue.name}: {hold.reason}"))
+        try:
+            return await self._call(parent, call)
+        except PayloadError as error:
+            message = clean_text(f"the child saga's input is invalid: {error}")
+            code, reason = "INVALID_ARGUMENT", "INVALID_INPUT"
+            return AttemptResult(outcome=Outcome.REJECTED_SEALED, status_code=code, reason=reason, message=message)
+        except (BuilderUnavailableError, StoppingError) as error:
+            return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(str(error)))
+        except _TEMPORARY as error:
+            return AttemptResult(outcome=Outcome.UNKNOWN, message=clean_text(str(error)))
+
+    async def _call(self, parent: Saga, call: Intent) -> AttemptResult:
+        link, plan = children.parent_link(parent, call), children.plan_of(parent, call)
+        cause = f"its parent {parent.id} is rolling back" if guards.must_abort_child(parent, call) else ""
+        # A child that exists must be found even if its builder is down, or would now refuse the input.
+        stored = await self._context.ledger.load_outline(call.child_id) if call.attempt > 1 else None
+        if stored is None:
+            span_id = attempt_span_id(parent, *call.key, call.attempt)
+            request = self._request(parent, link, call.child_id, plan.definition, call.request, span_id=span_id)
+            request = replace(request, input=await self._complete_input(request, plan))
+            if cause:  # The aborted row keeps out an earlier start whose commit is still under way.
+                request = replace(request, abort=abort_failure(cause, self._context.clock.now()))
+            await self._store(plan.definition)
+            stored = (await self._runner.start(request)).stored
+        if not guards.is_own_child(stored.saga, link):
+            return AttemptResult(outcome=Outcome.REJECTED, message=f"an unrelated saga has the id {call.child_id}")
+        if cause and guards.abort_applies(stored.saga):
+            actor = Actor(actor=f"saga:{parent.id}", claimed_actor="", reason=cause)
+            try:
+                stored = await self._commands.abort(call.child_id, actor) or stored
+            except CommandRefusedError:
+                stored = await self._context.ledger.load_outline(call.child_id) or stored
+        return children.result_of(stored.saga)
+
+    async def _complete_input(self, request: StartRequest, plan: ChildPlan) -> bytes:
+        """Check a request as `StartSaga` does. A message that bindings have built is like one sent as JSON."""
+        compiled = self._catalog.compiled(request.definition)
+        unbuilt = "" in compiled.payload_builders and not plan.forwards_input
+        value = compiled.canonical_input(compiled.input_type, request.input, sender=Sender.PYTHON, unbuilt=unbuilt)
+        if not unbuilt:
+            return value
+        sent = BuildRequest(
+            saga_id=request.saga_id or "", payload=value, metadata=request.metadata, traceparent=request.traceparent
+        )
+        return compiled.canonical_input(compiled.input_type, await self._runner.build(request.definition, sent))
+
+    async def deliver(self, saga: Saga) -> Links | None:
+        """Deliver what a saga owes. Return its new links, or None if nothing could be delivered."""
+        view, links = SagaView(saga), saga.links or Links()
+        with suppress(*_TEMPORARY):
+            if saga.plan.on_dead_letter is not None:
+                for letter in tuple(saga.dead_letters)[links.notified :]:
+                    label = f"dead-letter-{links.notified + 1}"
+                    await self._start_handler(saga, saga.plan.on_dead_letter, label, notice_of(saga, letter))
+                    links = replace(links, notified=links.notified + 1)
+            if links.parent is not None and children.owes_report(view):
+                report = ChildReport(links.parent.step, links.parent.direction, children.result_of(saga))
+                await self._report(links.parent.saga_id, report)
+                links = replace(links, reported=children.status(view))
+        return None if links == saga.links else links
+
+    async def _start_handler(self, saga: Saga, definition: StoredDefinition, label: str, notice: bytes) -> None:
+        await self._store(definition)
+        link = Parent(saga_id=saga.id)
+        for number in count(1):
+            saga_id = derived_id(saga.id, label, number)
+            request = self._request(saga, link, saga_id, definition, notice, span_id=saga_span_id(saga))
+            if guards.is_own_child((await self._runner.start(request)).stored.saga, link):
+                return
+
+    async def _report(self, parent_id: SagaId, report: ChildReport) -> None:
+        """Write a report together with its siblings' reports, which would otherwise conflict with each other."""
+        reports = self._reports.setdefault(parent_id, _Reports())
+        reports.queued[id(report)] = report
+        try:
+            async with reports.lock:
+                if id(report) in reports.queued:
+                    batch = reports.queued.copy()
+                    await self._commands.report(parent_id, tuple(batch.values()))
+                    for key in batch:
+                        reports.queued.pop(key, None)
+        finally:
+            reports.queued.pop(id(report), None)
+            if not reports.queued and self._reports.get(parent_id) is reports:
+                del self._reports[parent_id]
+
+    async def _store(self, definition: StoredDefinition) -> None:
+        """Put a nested definition in the ledger. A version that a client chose stays the default of its name."""
+        async with self._storing:
+            if (key := (definition.name, definition.version)) not in self._stored:
+                stamped = dataclasses.replace(definition, created_time=self._context.clock.now())
+                await self._context.ledger.put_definition(stamped, registrant=Registrant(may_replace=False))
+                self._stored[key] = None
+
+    def _request(
+        self, parent: Saga, link: Parent, saga_id: SagaId, definition: StoredDefinition, value: bytes, *, span_id: str
+    ) -> StartRequest:
+        settings, traceparent = self._context.settings, parent.traceparent
+        if settings.trace_ratio is not None:
+            trace = trace_of(parent, ratio=settings.trace_ratio, parent_based=settings.trace_parent_based)
+            traceparent = f"00-{trace.trace_id}-{span_id}-{int(trace.sampled):02x}"
+        return StartRequest(
+            saga_id=saga_id,
+            definition=definition,
+            input=value,
+            labels=parent.labels,
+            traceparent=traceparent,
+            tracestate=parent.tracestate,
+            baggage=parent.baggage,
+            metadata=parent.metadata,
+            parent=link,
+        )
