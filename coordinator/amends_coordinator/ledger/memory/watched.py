@@ -75,7 +75,7 @@ class WatchedLedger(MemoryLedger):
         around = LedgerWrite(saga=write.saga, intents=write.intents)
         return await self._around(around, lambda: super(WatchedLedger, self).append(write))
 
-    async def append_command(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
         around = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb)
         return await self._around(around, lambda: super(WatchedLedger, self).append_command(write, audit))
 
