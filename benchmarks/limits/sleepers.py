@@ -47,15 +47,15 @@ WRITES = "SELECT sum(version) FROM saga WHERE definition_name = 'waiter'"
 async def hand_over(trial: Trial, count: int) -> None:
     """A node stops while its sagas wait for a signal. Its peer writes none of them until the signals arrive."""
     ids = await _sleepers(trial, count, Job())
-    peer, writes = await trial.add_node(), _query(trial, WRITES)
+    peer, writes = await trial.add_node(), query(trial, WRITES)
     with trial.measure("hand over", count):
         await trial.node.process.stop()
         await asyncio.sleep(3)  # three sweeps of the peer
-    assert _query(trial, WRITES) == writes, "unloaded sagas were written"
+    assert query(trial, WRITES) == writes, "unloaded sagas were written"
     await trial.node.process.start()
     with trial.measure("wake all", count):
-        await _each(ids, lambda saga_id: peer.clients[0].signal(saga_id, approval, Done()))
-        await _until(trial, UNFINISHED, 0)
+        await each(ids, lambda saga_id: peer.clients[0].signal(saga_id, approval, Done()))
+        await until(trial, UNFINISHED, 0)
     await peer.process.stop()
 
 
@@ -67,40 +67,40 @@ async def documents(trial: Trial, count: int) -> None:
     job = Job(document="d" * DOCUMENT_BYTES)
     await trial.serve(worker)
     async with _live_work(trial, "start all", count):
-        await _each(range(count), lambda _: trial.client.start(copier, job))
-        await _until(trial, UNFINISHED, 0)
+        await each(range(count), lambda _: trial.client.start(copier, job))
+        await until(trial, UNFINISHED, 0)
     await _restart_wake_and_purge(trial, count, job)
 
 
 async def _restart_wake_and_purge(trial: Trial, count: int, job: Job) -> None:
     """The sagas wake twice: one by one for their signals, and all at once when a hold on their last step ends."""
     ids = await _sleepers(trial, count, job)
-    writes = _query(trial, WRITES)
-    await _restart(trial)
+    writes = query(trial, WRITES)
+    await restart(trial)
     async with _live_work(trial, "restart", count):
         await asyncio.sleep(2)  # two sweeps
-    assert _query(trial, WRITES) == writes, "unloaded sagas were written"
+    assert query(trial, WRITES) == writes, "unloaded sagas were written"
     hold = {"scope": operator.Hold.SCOPE_DEFINITION, "target": waiter.name, "reason": "benchmark"}
     await trial.operator.PlaceHold(operator.PlaceHoldRequest(**hold), wait_for_ready=True)
     async with _live_work(trial, "signal all", count):
-        await _each(ids, lambda saga_id: trial.client.signal(saga_id, approval, Done()))
-        await _until(trial, HELD, count)
-    await _restart(trial)  # Only at the small size would the node still remember all sagas from their signals.
+        await each(ids, lambda saga_id: trial.client.signal(saga_id, approval, Done()))
+        await until(trial, HELD, count)
+    await restart(trial)  # Only at the small size would the node still remember all sagas from their signals.
     async with _live_work(trial, "wake all", count):
         await trial.operator.ReleaseHold(operator.ReleaseHoldRequest(**hold), wait_for_ready=True)
-        await _until(trial, UNFINISHED, 0)
-    unpurged = _query(trial, UNPURGED)
-    await _restart(trial, RETENTION_S="1")
+        await until(trial, UNFINISHED, 0)
+    unpurged = query(trial, UNPURGED)
+    await restart(trial, RETENTION_S="1")
     async with _live_work(trial, "purge", unpurged):
-        await _until(trial, UNPURGED, 0)
-    await _restart(trial, RETENTION_S="0")
+        await until(trial, UNPURGED, 0)
+    await restart(trial, RETENTION_S="0")
 
 
 async def _sleepers(trial: Trial, count: int, job: Job) -> list[str]:
     """Run one saga until it waits, and copy its rows. Running all of them would take most of the benchmark's time."""
     await trial.serve(worker)
     first = (await trial.client.start(waiter, job)).saga_id
-    await _until(trial, WAITING, 1)
+    await until(trial, WAITING, 1)
     copies = [uuid.uuid4().hex for _ in range(count - 1)]
     await asyncio.to_thread(_copy, trial, first, copies)
     return [first, *copies]
@@ -116,7 +116,7 @@ def _copy(trial: Trial, original: str, copies: list[str]) -> None:
         connection.commit()
 
 
-async def _restart(trial: Trial, **settings: str) -> None:
+async def restart(trial: Trial, **settings: str) -> None:
     await trial.node.process.kill()
     trial.node.process.set(**{f"AMENDS_{name}": value for name, value in settings.items()})
     await trial.node.process.start()
@@ -142,7 +142,7 @@ async def _live_work(trial: Trial, operation: str, count: int) -> AsyncGenerator
         live.cancel()
 
 
-async def _each(values: Iterable[object], send: Callable[..., Awaitable[object]]) -> None:
+async def each(values: Iterable[object], send: Callable[..., Awaitable[object]]) -> None:
     left = iter(values)
 
     async def send_all() -> None:
@@ -152,13 +152,13 @@ async def _each(values: Iterable[object], send: Callable[..., Awaitable[object]]
     await asyncio.gather(*(send_all() for _ in range(IN_FLIGHT)))
 
 
-async def _until(trial: Trial, statement: str, expected: int) -> None:
+async def until(trial: Trial, statement: str, expected: int) -> None:
     """Poll the ledger itself, so that the coordinator's CPU time is only that of the operation."""
-    while await asyncio.to_thread(_query, trial, statement) != expected:  # noqa: ASYNC110 - another process writes
+    while await asyncio.to_thread(query, trial, statement) != expected:  # noqa: ASYNC110 - another process writes
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _query(trial: Trial, statement: str) -> int:
+def query(trial: Trial, statement: str) -> int:
     with closing(_connect(trial)) as connection:
         return connection.execute(statement).fetchall()[0][0]
 

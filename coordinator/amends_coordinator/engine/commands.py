@@ -219,7 +219,7 @@ class CommandRunner:
             decision = decide_command(stored.saga if stored.paused_time is None else with_doubt(stored.saga), command)
             if isinstance(command, Signal | ReportChildren) and not decision.changed:
                 return stored
-            audit = request.actor and self._audit(request, request.actor, command.at.now, audit_id)
+            audit = None if request.actor is None else self._audit(request, request.actor, command.at.now, audit_id)
             try:
                 version = await self._shielded.run(self._append(stored, decision, audit))
             except SupersededError as superseded:

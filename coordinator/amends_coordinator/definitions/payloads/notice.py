@@ -14,12 +14,12 @@ def notice_of(saga: Saga, letter: DeadLetter) -> bytes:
     """Return a serialized `DeadLetterNotice`."""
     notice = DeadLetterNotice(
         saga_id=saga.id,
-        step=letter.step,
+        step=letter.step or "",
         reason=letter.reason.value,
         message=letter.last_error,
         dead_letter_id=letter.id,
         definition_name=saga.plan.name,
-        direction=letter.direction and letter.direction.value,
+        direction=letter.direction or "",
         error_reason=letter.error_reason,
     )
     return notice.SerializeToString(deterministic=True)

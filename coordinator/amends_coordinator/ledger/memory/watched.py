@@ -76,7 +76,7 @@ class WatchedLedger(MemoryLedger):
         return await self._around(around, lambda: super(WatchedLedger, self).append(write))
 
     async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
-        around = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb)
+        around = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb if audit else "")
         return await self._around(around, lambda: super(WatchedLedger, self).append_command(write, audit))
 
     async def request_abort(
