@@ -18,10 +18,12 @@ from amends_coordinator.definitions.validation.counts import require_step_count
 from amends_coordinator.ports.ledger.defaults import OPERATOR
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from amends_coordinator.auth.principals import Principal
     from amends_coordinator.core.model.plan import Plan
+
+    PossibleServices = Callable[[str, Iterable[str]], frozenset[str] | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,18 +53,26 @@ def require_start(principal: Principal | None, definition: str) -> None:
         principal.require("definitions", definition)
 
 
-def require_plan(principal: Principal | None, plan: Plan) -> None:
-    """Authorize the calls of a resolved plan. Method annotations can add calls that the request did not name."""
-    if principal is not None and Role.OPERATOR not in principal.roles:
+def require_plans(principal: Principal | None, plans: Sequence[Plan], possible_services: PossibleServices) -> None:
+    """Authorize a resolved plan, which comes first, and those that its sagas start.
+
+    Method annotations and references to registered definitions add calls that the request did not name.
+    """
+    if principal is None or principal.is_operator:
+        return
+    for plan in plans[1:]:
+        principal.require("definitions", plan.name)
+    for plan in plans:
         for service in sorted(_services(plan)):
             principal.require("calls", service)
+        require_participants(principal, plan, (step.participant for step in plan.by_name.values()), possible_services)
 
 
 def require_participants(
     principal: Principal | None,
     plan: Plan,
     names: Iterable[str],
-    possible_services: Callable[[str, Iterable[str]], frozenset[str] | None],
+    possible_services: PossibleServices,
 ) -> None:
     """Refuse a named participant that has nothing to do with the plan or the principal: it is another team's."""
     if principal is None or principal.is_operator:
@@ -74,11 +84,12 @@ def require_participants(
             raise PermissionDeniedError(f"participant {quote(name)} serves no service that {principal.name} may call")
 
 
-def may_replace_default(principal: Principal, owner: str, plan: Plan) -> bool:
+def may_replace_default(principal: Principal, owner: str, plans: Sequence[Plan]) -> bool:
     """Whether an initiator may replace a default version: its own, or another initiator's that it could register."""
     if owner in (principal.name, OPERATOR):
         return owner == principal.name
-    return all(principal.is_granted("calls", service) for service in _services(plan))
+    may_start = all(principal.is_granted("definitions", plan.name) for plan in plans)
+    return may_start and all(principal.is_granted("calls", service) for plan in plans for service in _services(plan))
 
 
 def has_calls(principal: Principal) -> bool:
@@ -98,8 +109,9 @@ def require_calls(principal: Principal, request: Message) -> None:
 
 
 def _methods(message: Message) -> Iterator[str]:
-    if isinstance(message, Call):  # It holds no other call.
+    if isinstance(message, Call):
         yield from filter(None, [message.method])
+        yield from _methods(message.saga)
         return
     for field, value in message.ListFields():
         if field.message_type is not None and field.message_type.file.package == "amends.v1" and not is_map(field):

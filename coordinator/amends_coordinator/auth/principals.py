@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.inputs import encode_like, parse_toml
 from amends._shared.tls.files import CredentialsError
 from amends_coordinator.auth.errors import PermissionDeniedError
@@ -118,6 +119,8 @@ class Principal:
         return Role.OPERATOR in self.roles
 
     def is_granted(self, grant: Grant, name: str) -> bool:
+        if grant == "definitions":  # A dead-letter saga belongs to the saga that started it.
+            name = name.removeprefix(DEAD_LETTER_PREFIX)
         return any(entry.grants(grant, name) for entry in self.entries)
 
     def require(self, grant: Grant, name: str) -> None:

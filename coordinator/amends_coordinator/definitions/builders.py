@@ -27,13 +27,9 @@ def builders_of(definition: pb.SagaDefinition, schema: Schema) -> dict[str, str]
 
 
 def check_builders(definition: pb.SagaDefinition, schema: Schema, violations: ViolationList) -> None:
-    """Check the builders of an otherwise valid definition, and give it the policy that keeps older nodes away."""
+    """Check the builders of an otherwise valid definition."""
     if violations:
         return
-    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy).removesuffix("_BUILT")
-    definition.compensation_failure_policy = pb.CompensationFailurePolicy.Value(
-        f"{policy}_BUILT" if definition.built_by else policy
-    )
     types = _payload_types(definition)
     for method, name in sorted({(method, types[step]) for step, method in builders_of(definition, schema).items()}):
         try:

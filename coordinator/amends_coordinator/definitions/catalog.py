@@ -64,6 +64,19 @@ class Catalog:
         """Return a definition's plan, or raise `DescriptorError`."""
         return self.compiled(stored).plan
 
+    def family(self, stored: StoredDefinition) -> list[CompiledDefinition]:
+        """Compile a definition, then each one that its sagas may start, at any depth. Raises `DescriptorError`."""
+        found: dict[tuple[str, DefinitionVersion], CompiledDefinition] = {}
+        pending = [stored]
+        for each in pending:  # the list grows
+            if (each.name, each.version) not in found:
+                plan = found.setdefault((each.name, each.version), self.compiled(each)).plan
+                steps = [step.declared for step in plan.by_name.values()] if plan.child_call_count else []
+                calls = (call for step in steps for call in (step.action, step.compensation))
+                pending += (call.child.definition for call in calls if call and call.child)
+                pending += filter(None, [plan.on_dead_letter])
+        return list(found.values())
+
     def _compile(self, stored: StoredDefinition) -> CompiledDefinition:
         schema = self._schema(parse_definition(stored).descriptors)
         found = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)

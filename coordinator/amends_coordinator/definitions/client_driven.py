@@ -1,8 +1,8 @@
 """Stores and runs the steps of client-driven sagas as ordinary definitions.
 
-The saga itself names a definition without steps, which holds its timeout and failure policy. Each added step names a
-template: a definition that passed the usual validation, and whose literals were then removed. Sagas share templates.
-The literals stay with the saga, so retention removes them.
+The saga itself names a definition without steps, which holds its timeout, failure policy and `on_dead_letter`. Each
+added step names a template: a definition that passed the usual validation, and whose literals were then removed. Sagas
+share templates. The literals stay with the saga, so retention removes them.
 """
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ def empty_definition(name: str) -> pb.SagaDefinition:
     return pb.SagaDefinition(name=name, input_type=Empty.DESCRIPTOR.full_name)
 
 
-def resolve_header(header: pb.SagaDefinition) -> pb.SagaDefinition:
+def resolve_header(header: pb.SagaDefinition, announced: AnnouncedTypes = ()) -> pb.SagaDefinition:
     """Resolve the definition of a client-driven saga, or raise `InvalidDefinitionError`."""
-    return _renamed(resolve(header, steps_required=False), f"{CLIENT_PREFIX}{header.name}")
+    return _renamed(resolve(header, announced=announced, steps_required=False), f"{CLIENT_PREFIX}{header.name}")
 
 
 class RequestedSteps:
@@ -205,7 +205,10 @@ class ClientDefinition(CompiledDefinition):
         self._templates: WeakValueDictionary[str, CompiledDefinition] = (
             WeakValueDictionary()
         )  # saves the catalog's lock
-        self._client_plan = ClientPlan(self.name, self.version, (), self.plan.timeout_us, self.plan.failure_policy)
+        plan = self.plan
+        self._client_plan = ClientPlan(
+            self.name, self.version, (), plan.timeout_us, plan.failure_policy, on_dead_letter=plan.on_dead_letter
+        )
         self.plan = self._client_plan
 
     def for_saga(self, saga: Saga) -> CompiledDefinition:

@@ -8,14 +8,15 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError, EncodeError
 
+from amends._shared.child_sagas import descendants
 from amends._shared.payloads.edits import is_same_class
 from amends._shared.payloads.marks import may_have_marks
 from amends._shared.payloads.rules import class_rules, payload_form
-from amends._shared.step_forms import Form, form_of
+from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
-from amends_coordinator.core.model.plan import MAX_ITEMS, SignalPlan, UnreadableResponseError
+from amends_coordinator.core.model.plan import MAX_ITEMS, Payloads, SignalPlan, SleepPlan, UnreadableResponseError
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.builders import (
     BindingScope,
@@ -38,6 +39,7 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import PathError, find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.validation.durations import readable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
 
@@ -100,6 +103,12 @@ class CompiledDefinition:
             step: tuple(find_path(scope.steps[StepName(step)].response, path) for path in paths)
             for step, paths in response_reads(definition).items()
         }
+        self._input_sleeps = {
+            StepName(step.name): time_source(step).input
+            for step in definition.steps
+            if time_source(step).HasField("input") and step.when.WhichOneof("source") in (None, "input")
+        }
+        self.descendant_names = tuple(sorted({child.name for child in descendants(definition)}))
 
     def for_saga(self, saga: Saga) -> CompiledDefinition:
         """Return the definition with the steps that were added to this version of a saga."""
@@ -180,6 +189,26 @@ class CompiledDefinition:
             raise PayloadError(f"{error}; fill them") from error
         except UnreadableResponseError as error:
             raise PayloadError(str(error)) from error
+
+    def check_sleeps(self, value: bytes, now: Instant) -> None:
+        """Raise `PayloadError` if a sleep that will run finds no time in an input, or one beyond the saga's timeout."""
+        for name, field in self._input_sleeps.items():
+            step, payloads, path = (
+                self.plan.by_name[name],
+                Payloads(value, lambda *_: None),
+                f"input.{field}".rstrip("."),
+            )
+            assert isinstance(step.form, SleepPlan)
+            assert step.form.read_us is not None
+            try:
+                if step.when is not None and not step.when(payloads):
+                    continue
+                length_us = step.form.read_us(payloads) - (now if step.form.is_until else 0)
+            except UnreadableResponseError as error:
+                raise PayloadError(f"step {name} cannot sleep: {error}", path=path) from error
+            if length_us >= self.plan.timeout_us:
+                problem = f"step {name} would sleep beyond the saga's timeout of {readable(self.plan.timeout_us)}"
+                raise PayloadError(f"{problem}; send a smaller {path}, or raise that timeout", path=path)
 
     def comparable_input(self, canonical: bytes) -> bytes:
         """Return bytes that are equal for equal inputs, whichever SDK release or tool sent them."""
@@ -336,8 +365,8 @@ def _call_types(
             signal = schema.message(step.signal.message_type)
             yield (StepName(step.name), Direction.ACTION), StepMessages(request=signal, response=signal)
         for direction, call in calls_of(step):
-            method = schema.method(call.method)
-            messages = StepMessages(request=method.input_type, response=method.output_type)
+            signature = schema.signature(call)
+            messages = StepMessages(request=signature.input_type, response=signature.output_type)
             yield (StepName(step.name), direction), messages
 
 

@@ -136,6 +136,7 @@ PARTS = (
     "built_by",
     "steps",
     "on_compensated",
+    "on_dead_letter",
 )
 PLACE = re.compile(r"(?P<part>[a-z_]*)(?:\[(?P<index>[0-9]+)\])?")
 

@@ -7,19 +7,20 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 
-from amends._shared.step_forms import Form, form_of
+from amends._shared.child_sagas import child_calls
+from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.plan import MAX_ITEMS
+from amends_coordinator.core.model.plan import CHILD_PREFIX, MAX_ITEMS
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.entry import DECLARE, entry_checks
@@ -29,6 +30,7 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import readable
+from amends_coordinator.definitions.validation.registration import dead_letter_saga
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -77,7 +79,7 @@ class StepExplanation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation:
-    """The explanation of a valid definition."""
+    """The explanation of a valid definition. `warnings` includes those of its `children`."""
 
     name: str
     version: str
@@ -90,12 +92,23 @@ class Explanation:
     steps: tuple[StepExplanation, ...]
     on_compensated: tuple[StepExplanation, ...]
     warnings: tuple[Violation, ...]
+    on_dead_letter: StepExplanation | None = None
+    children: tuple[Explanation, ...] = ()
 
 
 def explain(resolved: pb.SagaDefinition) -> Explanation:
     """Explain a resolved definition, or raise `DescriptorError` if it is not resolved."""
     schema = Schema(resolved.descriptors)
     plan = plan_of(resolved, schema)
+    warnings, children, on_dead_letter = list(_warnings(resolved, plan, schema)), dict[str, Explanation](), None
+    for path, call in child_calls(resolved):
+        if call.saga.version not in children:
+            child = children[call.saga.version] = explain(call.saga)
+            warnings += (replace(each, path=f"{path}.saga.{each.path}") for each in child.warnings)
+    if resolved.HasField("on_dead_letter"):
+        handler = explain(dead_letter_saga(resolved))
+        on_dead_letter = replace(handler.steps[0], path="on_dead_letter")
+        warnings += (replace(each, path=each.path.replace("steps[0]", "on_dead_letter")) for each in handler.warnings)
     return Explanation(
         name=resolved.name,
         version=resolved.version,
@@ -109,7 +122,9 @@ def explain(resolved: pb.SagaDefinition) -> Explanation:
         failure_policy=plan.failure_policy,
         steps=tuple(_steps("steps", resolved.steps, plan, schema)),
         on_compensated=tuple(_steps("on_compensated", resolved.on_compensated, plan, schema)),
-        warnings=tuple(_warnings(resolved, plan, schema)),
+        warnings=tuple(warnings),
+        on_dead_letter=on_dead_letter,
+        children=tuple(children.values()),
     )
 
 
@@ -125,9 +140,9 @@ def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> I
             compensation=_call(step.compensation, schema) if step.HasField("compensation") else None,
             lookup=_call(step.lookup, schema) if step.HasField("lookup") else None,
             guarantee=planned.guarantee,
-            key=_key(step, planned) if step.HasField("action") else "",
-            participant="" if form_of(step) in (Form.SIGNAL, Form.SLEEP) else _participant(step),
-            when_unknown=tuple(when_unknown(planned, plan)) if step.HasField("action") else (),
+            key=_key(step, planned) if step.action.method else "",
+            participant=_participant(step) if step.action.method or step.compensation.method else "",
+            when_unknown=tuple(when_unknown(planned, plan)) if step.action.method else (),
             flow=tuple(_flow(step, plan)),
         )
 
@@ -144,6 +159,10 @@ def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
     if step.action.HasField("rejected_if"):
         yield f"rejected if {condition_text(step.action.rejected_if)}; then {failure}"
     yield from _form_notes(step, failure)
+    if step.action.detached:
+        yield f"starts the saga {step.action.saga.name} and does not wait for it"
+    elif step.action.HasField("saga"):
+        yield f"waits for the child saga {step.action.saga.name}; if that is compensated, {failure}"
     if step.best_effort:
         yield "best effort: the saga continues if it fails"
 
@@ -163,8 +182,11 @@ def _form_notes(step: pb.Step, failure: str) -> Iterator[str]:
             yield f"waits for a {step.signal.message_type} signal{answer}; after {timeout} {then}"
             if step.signal.HasField("rejected_if"):
                 yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
-        case Form.SLEEP:
+        case Form.SLEEP if step.HasField("sleep"):
             yield f"sleeps for {readable(step.sleep.ToMicroseconds())}"
+        case Form.SLEEP:
+            time = f"{'until' if step.HasField('sleep_until') else 'for'} {_origin(as_binding(time_source(step)))}"
+            yield f"sleeps {time}; if that is unset or beyond the saga's timeout, {failure}"
         case Form.UNDO_ONLY:
             yield "undo-only: every rollback runs its compensation"
 
@@ -179,8 +201,8 @@ def condition_text(condition: pb.Condition) -> str:
 
 
 def _call(call: pb.Call, schema: Schema) -> CallExplanation:
-    target = schema.method(call.method).input_type
-    return CallExplanation(method=call.method, fields=tuple(origins(call.request, target, schema.pool)))
+    target, method = schema.signature(call).input_type, call.method or f"{CHILD_PREFIX}{call.saga.name}"
+    return CallExplanation(method=method, fields=tuple(origins(call.request, target, schema.pool)))
 
 
 def _key(step: pb.Step, planned: StepPlan) -> str:
@@ -213,6 +235,8 @@ def _why_weaker(step: pb.Step, guarantee: Guarantee) -> str:
     promised = _promised(step.action)
     if promised == guarantee:
         return ""
+    if step.compensation.HasField("saga"):
+        return f" ({promised} for the action alone: its compensation is a saga)"
     others = {name: getattr(step, name) for name in ("compensation", "lookup") if step.HasField(name)}
     weak = [
         f"its {name} {call.method.rpartition('/')[2]}" for name, call in others.items() if _promised(call) == guarantee
@@ -290,7 +314,9 @@ def _decided(step: StepPlan) -> str:
 
 
 def method_name(call: CallPlan | pb.Call) -> str:
-    """Return a call's method name without its service."""
+    """Return a call's method name without its service, or "saga:" and the name of its child."""
+    if isinstance(call, pb.Call) and call.HasField("saga"):
+        return f"{CHILD_PREFIX}{call.saga.name}"
     return call.method.rpartition("/")[2]
 
 
@@ -345,7 +371,8 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
         for index, step in enumerate(steps):
-            for field, text in _step_warnings(step, plan.by_name[StepName(step.name)].declared, schema):
+            planned = plan.by_name[StepName(step.name)].declared
+            for field, text in (*_step_warnings(step, planned, schema), *_short_windows(step, planned, plan)):
                 if not (field == "action.method" and step.name in polled):
                     yield Violation(f"{path}[{index}].{field}", text)
 
@@ -364,7 +391,8 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 " make it run once per idempotency-key (GUARANTEE_KEY)"
             ),
         )
-    if planned.kind is StepKind.PIVOT and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER:
+    is_pivot = planned.kind is StepKind.PIVOT and step.action.method
+    if is_pivot and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER:
         yield (
             "guarantee",
             (
@@ -372,7 +400,7 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 f" serve it with the barrier (GUARANTEE_BARRIER){'' if planned.lookup else ', ideally with a lookup'}"
             ),
         )
-    if _parks_unknown(planned):
+    if _parks_unknown(planned) and not step.action.HasField("saga"):
         yield (
             "compensation",
             (
@@ -394,6 +422,24 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                     + (", or add a poll step" if field == "action" else "")
                 ),
             )
+
+
+def _short_windows(step: pb.Step, planned: StepPlan, plan: Plan) -> Iterator[tuple[str, str]]:
+    """Find the calls whose participant may forget an idempotency key while the saga still needs it."""
+    keys = (pb.SAGA_FIELD_ACTION_KEY, pb.SAGA_FIELD_ACTION_KEY_UUID)
+    undo = planned.compensation
+    by_key = undo is not None and (undo.by_key or any(each.saga in keys for each in step.compensation.request.bindings))
+    for field, call in (("action", planned.action), ("compensation", undo)):
+        if call is None or not call.idempotency_window_us or planned.kind is StepKind.READ_ONLY:
+            continue
+        forgets = f"{method_name(call)} forgets a key after {readable(call.idempotency_window_us)}"
+        if by_key and call is planned.action and call.idempotency_window_us < plan.timeout_us:
+            problem = f"its compensation may look for that key until the saga's timeout ({readable(plan.timeout_us)})"
+        elif call.idempotency_window_us < call.retry.total_timeout_us and not (step.at_most_once and field == "action"):
+            problem = f"its retry budget is {readable(call.retry.total_timeout_us)}"
+        else:
+            continue
+        yield f"{field}.idempotency_window", f"{forgets}, but {problem}; keep keys for longer, or shorten that time"
 
 
 def _copied_keys(step: pb.Step) -> Iterator[str]:

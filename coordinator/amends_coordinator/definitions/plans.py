@@ -9,22 +9,26 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._shared.step_forms import Form, form_of
+from amends._shared.child_sagas import descendants
+from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.ids import DefinitionVersion, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
 from amends_coordinator.core.model.plan import (
+    CHILD_PREFIX,
     NO_CALL,
     NOTHING_TO_UNDO_CODES,
     REJECTED_CODES,
     UNDO_ONLY,
     CallPlan,
+    ChildPlan,
     Plan,
     PollPlan,
     RetryPlan,
     SignalPlan,
     SleepPlan,
     StepPlan,
+    StoredDefinition,
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.flow import FlowReaders, response_test
@@ -32,6 +36,8 @@ from amends_coordinator.definitions.bindings.rejections import condition_header,
 from amends_coordinator.definitions.payloads.repeats import is_repeat, with_default_marks
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
+from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US, LONG_BUDGET, REFUSAL_COUNT
+from amends_coordinator.definitions.validation.registration import dead_letter_saga
 from amends_coordinator.definitions.validation.step_calls import annotation_of
 
 if TYPE_CHECKING:
@@ -39,11 +45,19 @@ if TYPE_CHECKING:
 
 WEAKEST_FIRST = (Guarantee.NONE, Guarantee.KEY, Guarantee.BARRIER)
 
+_CHILD_RETRY = RetryPlan(
+    initial_delay_us=LONG_BUDGET.initial_delay_us,
+    maximum_delay_us=LONG_BUDGET.maximum_delay_us,
+    total_timeout_us=LONG_BUDGET.total_timeout_us,
+    maximum_refusals=REFUSAL_COUNT,
+)
+"""Only paces the retries of a child's start. No budget ends the wait for a child."""
+
 
 def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan:
     """Return a resolved definition's plan. `schema` tells whether methods declare their guarantees."""
     schema = schema or Schema(definition.descriptors)
-    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy).removesuffix("_BUILT")
+    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy).removesuffix("_EXTENDED")
     read = frozenset(_steps_whose_response_is_read(definition))
     flow = FlowReaders(definition, schema)
     return Plan(
@@ -56,13 +70,25 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
             _with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.on_compensated
         ),
         built_by=definition.built_by,
+        on_dead_letter=as_stored(dead_letter_saga(definition)) if definition.HasField("on_dead_letter") else None,
+        child_call_count=sum(1 for _ in descendants(definition)),
+    )
+
+
+def as_stored(resolved: pb.SagaDefinition, created_time: Instant | None = None) -> StoredDefinition:
+    """Return a resolved definition as the ledger keeps it. One that is part of another has the time 0."""
+    return StoredDefinition(
+        name=resolved.name,
+        version=DefinitionVersion(resolved.version),
+        content=resolved.SerializeToString(deterministic=True),
+        created_time=created_time or Instant(0),
     )
 
 
 def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str]:
     templates = [definition.output]
     for step in (*definition.steps, *definition.on_compensated):
-        yield from (step.when.step_response.step, step.for_each.step_response.step)
+        yield from (each.step_response.step for each in (step.when, step.for_each, time_source(step)))
         templates += step.action.request, step.compensation.request, step.lookup.request
     for template in templates:
         yield from (each.step_response.step for each in template.bindings if each.HasField("step_response"))
@@ -78,7 +104,7 @@ def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
         name=StepName(step.name),
         kind=kind,
         after=tuple(StepName(name) for name in step.after),
-        action=_call_plan(step.action, step, schema) if step.action.method else NO_CALL,
+        action=_call_plan(step.action, step, schema) if form_of(step) in (Form.CALL, Form.POLL) else NO_CALL,
         compensation=_compensation_plan(step, guarantee, schema) if step.HasField("compensation") else None,
         lookup=_call_plan(step.lookup, step, schema) if has_lookup else None,
         participant=step.participant,
@@ -110,7 +136,9 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
             )
             plan = replace(plan, form=form)
         case Form.SLEEP:
-            plan = replace(plan, form=SleepPlan(duration_us=step.sleep.ToMicroseconds()))
+            read_us = None if step.HasField("sleep") else flow.time_us(time_source(step))
+            duration_us, is_until = step.sleep.ToMicroseconds(), step.HasField("sleep_until")
+            plan = replace(plan, form=SleepPlan(duration_us=duration_us, read_us=read_us, is_until=is_until))
         case Form.UNDO_ONLY:
             plan = replace(plan, form=UNDO_ONLY)
     if step.HasField("for_each"):
@@ -157,6 +185,17 @@ def _declares_guarantee(call: pb.Call, step: pb.Step, schema: Schema) -> bool:
 def _call_plan(
     call: pb.Call, step: pb.Step, schema: Schema, *, needs_response: bool = False, by_key: bool = False
 ) -> CallPlan:
+    if call.HasField("saga"):
+        child = ChildPlan(
+            definition=as_stored(call.saga), detached=call.detached, forwards_input=call.request.forwards_message
+        )
+        return CallPlan(
+            method=f"{CHILD_PREFIX}{call.saga.name}",
+            timeout_us=CALL_TIMEOUT_US,
+            retry=_CHILD_RETRY,
+            needs_response=needs_response,
+            child=child,
+        )
     already_done, method = _names(call.already_done_codes), schema.method(call.method)
     annotation, declines = annotation_of(method), call.HasField("rejected_if")
     return CallPlan(

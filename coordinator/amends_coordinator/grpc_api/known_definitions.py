@@ -82,6 +82,13 @@ class KnownDefinitions:
         except DescriptorError as error:
             raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
 
+    def plans(self, stored: StoredDefinition) -> list[Plan]:
+        """Return the plans of a definition, its descendants and their `on_dead_letter` steps."""
+        try:
+            return [each.plan for each in self._catalog.family(stored)]
+        except DescriptorError as error:
+            raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
+
     async def prefer_stored(self, candidate: StoredDefinition) -> StoredDefinition:
         """Return what an older release stored for the same definition, if any, so that it keeps its version."""
         with suppress(DefinitionNotFoundError, UnreadableDefinitionError):
@@ -96,7 +103,8 @@ class KnownDefinitions:
     ) -> StoredDefinition:
         """Store a definition as `Ledger.put_definition` does, unless `check_plan` raises."""
         if self._check_plan is not None:
-            self._check_plan(self.compiled(definition).plan)
+            for plan in self.plans(definition):
+                self._check_plan(plan)
 
         async def store() -> StoredDefinition:
             try:

@@ -8,6 +8,7 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.message import DecodeError
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from amends._shared.child_sagas import descendants
 from amends._shared.payloads.marks import add_marks, has_sdk_fields
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
 from amends_coordinator.auth.caller import current_caller
@@ -25,6 +26,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.definitions.bindings.keys import key_uuid
+from amends_coordinator.definitions.compiled import calls_of
 from amends_coordinator.definitions.payloads.wire import detached
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.connections import connection_message
@@ -175,9 +177,10 @@ def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefi
     except DecodeError as error:
         raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
     if current_caller.get().masked:  # literals are payloads too
-        schema = Schema(message.descriptors)
-        for part in (*message.steps, *message.on_compensated, message.output):
-            redact(part, schema)
+        for each in (message, *descendants(message)):
+            schema, steps = Schema(each.descriptors), (*each.steps, *each.on_compensated, each.on_dead_letter)
+            for template in (*(call.request for step in steps for _, call in calls_of(step)), each.output):
+                redact(template, schema)
     message.name = stored.name
     message.version = stored.version
     _write_time(message.create_time, stored.created_time)

@@ -7,9 +7,12 @@ import binascii
 import re
 from typing import TYPE_CHECKING, TypeVar
 
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
+from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Violation, quote
+from amends_coordinator.definitions.validation.durations import LONGEST_SAGA_US
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -74,6 +77,10 @@ class Checks:
         elif not pattern.fullmatch(value):
             self.fault(path, f"{quote(value)} is not of the form {pattern.pattern}, for example {example!r}")
         return value
+
+    def stored_name(self, path: str, value: str) -> None:
+        """Check the name of a stored definition, which may be one that the coordinator derived."""
+        self.text(path, value.removeprefix(DEAD_LETTER_PREFIX).removeprefix(CLIENT_PREFIX), NAME, example="order")
 
     def saga_id(self, path: str, value: str) -> SagaId:
         return SagaId(self.text(path, value, SAGA_ID, example="order-1042"))
@@ -164,8 +171,8 @@ class Checks:
         micros = timeout.seconds * 1_000_000 + timeout.nanos // 1_000
         if abs(timeout.nanos) >= NANOS_PER_SECOND or timeout.seconds * timeout.nanos < 0:
             self.fault(path, _BAD_DURATION)
-        elif not 1_000 <= micros <= 30 * 86_400 * 1_000_000:
-            self.fault(path, f"must be from 1 ms to 30 days, got {micros / 1e6:g} s")
+        elif not 1_000 <= micros <= LONGEST_SAGA_US:
+            self.fault(path, f"must be from 1 ms to 366 days, got {micros / 1e6:g} s")
         return micros
 
     def address(self, path: str, address: str) -> str:

@@ -2,7 +2,7 @@
 
 from enum import StrEnum
 
-from amends.v1.saga_definition_pb2 import Step
+from amends.v1.saga_definition_pb2 import Step, TimeSource
 
 
 class Form(StrEnum):
@@ -19,8 +19,13 @@ def form_of(step: Step) -> Form:
     """Return a step's form. Registration refuses a step that selects several."""
     if step.HasField("signal"):
         return Form.SIGNAL
-    if step.HasField("sleep"):
+    if step.HasField("sleep") or step.HasField("sleep_for") or step.HasField("sleep_until"):
         return Form.SLEEP
     if step.undo_only:
         return Form.UNDO_ONLY
     return Form.POLL if step.HasField("poll") else Form.CALL
+
+
+def time_source(step: Step) -> TimeSource:
+    """Return the field from which a sleep reads its time. It is empty for any other step."""
+    return step.sleep_until if step.HasField("sleep_until") else step.sleep_for

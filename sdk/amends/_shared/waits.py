@@ -14,7 +14,7 @@ from amends._shared.step_forms import Form, form_of
 from amends.v1.annotations_pb2 import PayloadField
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
@@ -71,10 +71,19 @@ class _Path(NamedTuple):
 class Branches:
     """What the conditions of a definition's steps imply. The steps must be valid and in dependency order.
 
-    `message_of` returns the type of a step's response, or that of the input for "".
+    `message_of` returns the type of a step's response, or that of the input for "". `child_sleeps_us` has, by
+    step, the `longest_us` of the child saga that the step waits for.
     """
 
-    def __init__(self, steps: Sequence[pb.Step], message_of: Callable[[str], Descriptor | None]) -> None:
+    def __init__(
+        self,
+        steps: Sequence[pb.Step],
+        message_of: Callable[[str], Descriptor | None],
+        child_sleeps_us: Mapping[str, int] | None = None,
+    ) -> None:
+        self._children = child_sleeps_us or {}
+        timers = {step.name: self._children.get(step.name) or _timer_us(step) for step in steps}
+        self._timers = {name: duration_us for name, duration_us in timers.items() if duration_us}
         self._steps = {step.name: step for step in steps}
         self._message_of = message_of
         self._facts: dict[str, Facts] = {}
@@ -97,12 +106,23 @@ class Branches:
     def overrun(self, timeout_us: int) -> tuple[str, str] | None:
         """Return the first step that the saga's timeout would cut short, with the problem.
 
-        A path counts its sleeps, and the timeouts of the waits that continue on their timeout.
+        A path counts its sleeps, those of its children, and the timeouts of the waits that continue on their timeout.
         """
-        timers = {name: _timer_us(step) for name, step in self._steps.items() if _timer_us(step)}
-        if sum(timers.values()) < timeout_us:
-            return None
-        needs = {name: self._facts[name] | {Fact((name, ""), frozenset({TIMED_OUT}))} for name in timers}
+        for path in self._longest_paths() if sum(self._timers.values()) >= timeout_us else ():
+            if path.duration_us >= timeout_us:
+                return path.steps[-1], self._describe(path, timeout_us)
+        return None
+
+    def longest_us(self) -> int:
+        """Return the duration of the longest path, as `overrun` counts it."""
+        return max((path.duration_us for path in self._longest_paths()), default=0)
+
+    def _longest_paths(self) -> Iterator[_Path]:
+        """Yield the longest path that ends with each timer."""
+        timers = self._timers
+        needs = {name: self._facts[name] for name in timers}
+        for name in timers.keys() - self._children.keys():
+            needs[name] |= {Fact((name, ""), frozenset({TIMED_OUT}))}
         paths: dict[str, dict[Facts, _Path]] = {}
         for name, step in self._steps.items():
             found: list[tuple[Facts, _Path]] = [(frozenset(), _Path(0, ()))]
@@ -113,20 +133,18 @@ class Branches:
                     for facts, path in found
                     if _can_hold(facts | own)
                 ]
-                if longer and (longest := max(path for _, path in longer)).duration_us >= timeout_us:
-                    return name, self._describe(longest, timeout_us)
+                if longer:
+                    yield max(path for _, path in longer)
                 found += longer
             paths[name] = _longest(found, {fact.subject for facts in needs.values() for fact in facts})
-        return None
 
     def _describe(self, path: _Path, timeout_us: int) -> str:
-        parts = (
-            f"the {'sleep' if form_of(self._steps[name]) is Form.SLEEP else 'timeout of'} {name}" for name in path.steps
-        )
+        nouns = {Form.SLEEP: "sleep", Form.SIGNAL: "timeout of"}
+        parts = (f"the {nouns.get(form_of(self._steps[name]), 'sleep in the child of')} {name}" for name in path.steps)
         return (
             f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'}"
             f" {timedelta(microseconds=path.duration_us)}, so the saga's timeout of"
-            f" {timedelta(microseconds=timeout_us)} would expire first; raise the saga's timeout (at most 30 days)"
+            f" {timedelta(microseconds=timeout_us)} would expire first; raise the saga's timeout (at most 366 days)"
         )
 
     def _responses(self, step: str) -> frozenset[str]:

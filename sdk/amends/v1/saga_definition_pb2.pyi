@@ -66,7 +66,7 @@ class _StepKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StepKind.Val
     STEP_KIND_RETRIABLE: _StepKind.ValueType  # 4
     """Retried until it succeeds. Follows the pivot or, without one, every compensatable step."""
     STEP_KIND_WAIT: _StepKind.ValueType  # 5
-    """A read-only step with `sleep`, `single_answer` or `continue_on_timeout`. Registration sets this kind, so that an
+    """A read-only step with a sleep, `single_answer` or `continue_on_timeout`. Registration sets this kind, so that an
     older coordinator on the same ledger refuses the definition instead of ignoring those fields.
     """
 
@@ -84,7 +84,7 @@ STEP_KIND_PIVOT: StepKind.ValueType  # 3
 STEP_KIND_RETRIABLE: StepKind.ValueType  # 4
 """Retried until it succeeds. Follows the pivot or, without one, every compensatable step."""
 STEP_KIND_WAIT: StepKind.ValueType  # 5
-"""A read-only step with `sleep`, `single_answer` or `continue_on_timeout`. Registration sets this kind, so that an
+"""A read-only step with a sleep, `single_answer` or `continue_on_timeout`. Registration sets this kind, so that an
 older coordinator on the same ledger refuses the definition instead of ignoring those fields.
 """
 Global___StepKind: _TypeAlias = StepKind  # noqa: Y015
@@ -101,12 +101,12 @@ class _CompensationFailurePolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrap
     """They continue. For example, a failed stock release does not block a refund."""
     COMPENSATION_FAILURE_POLICY_HALT: _CompensationFailurePolicy.ValueType  # 2
     """They wait until an operator settles the parked compensation."""
-    COMPENSATION_FAILURE_POLICY_CONTINUE_BUILT: _CompensationFailurePolicy.ValueType  # 3
-    """`CONTINUE` in a definition with `built_by`. Registration sets this value, so that an older coordinator on the same
-    ledger refuses the definition instead of storing payloads that were not built.
+    COMPENSATION_FAILURE_POLICY_CONTINUE_EXTENDED: _CompensationFailurePolicy.ValueType  # 3
+    """`CONTINUE` in a definition with `built_by` or `on_dead_letter`. Registration sets this value, so that an older
+    coordinator on the same ledger refuses the definition instead of ignoring those fields.
     """
-    COMPENSATION_FAILURE_POLICY_HALT_BUILT: _CompensationFailurePolicy.ValueType  # 4
-    """`HALT` in a definition with `built_by`. Registration sets this value for the same reason."""
+    COMPENSATION_FAILURE_POLICY_HALT_EXTENDED: _CompensationFailurePolicy.ValueType  # 4
+    """`HALT` in such a definition. Registration sets this value for the same reason."""
 
 class CompensationFailurePolicy(_CompensationFailurePolicy, metaclass=_CompensationFailurePolicyEnumTypeWrapper):
     """What happens to the compensations of earlier steps when a compensation is parked."""
@@ -117,12 +117,12 @@ COMPENSATION_FAILURE_POLICY_CONTINUE: CompensationFailurePolicy.ValueType  # 1
 """They continue. For example, a failed stock release does not block a refund."""
 COMPENSATION_FAILURE_POLICY_HALT: CompensationFailurePolicy.ValueType  # 2
 """They wait until an operator settles the parked compensation."""
-COMPENSATION_FAILURE_POLICY_CONTINUE_BUILT: CompensationFailurePolicy.ValueType  # 3
-"""`CONTINUE` in a definition with `built_by`. Registration sets this value, so that an older coordinator on the same
-ledger refuses the definition instead of storing payloads that were not built.
+COMPENSATION_FAILURE_POLICY_CONTINUE_EXTENDED: CompensationFailurePolicy.ValueType  # 3
+"""`CONTINUE` in a definition with `built_by` or `on_dead_letter`. Registration sets this value, so that an older
+coordinator on the same ledger refuses the definition instead of ignoring those fields.
 """
-COMPENSATION_FAILURE_POLICY_HALT_BUILT: CompensationFailurePolicy.ValueType  # 4
-"""`HALT` in a definition with `built_by`. Registration sets this value for the same reason."""
+COMPENSATION_FAILURE_POLICY_HALT_EXTENDED: CompensationFailurePolicy.ValueType  # 4
+"""`HALT` in such a definition. Registration sets this value for the same reason."""
 Global___CompensationFailurePolicy: _TypeAlias = CompensationFailurePolicy  # noqa: Y015
 
 class _SagaField:
@@ -325,7 +325,7 @@ class Step(_message.Message):
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_]{0,63}`, unique in the definition. Required."""
     kind: Global___StepKind.ValueType
-    """The kind of step. Unset: `STEP_KIND_READ_ONLY` with `signal`, `sleep` or `poll`, otherwise
+    """The kind of step. Unset: `STEP_KIND_READ_ONLY` with `signal`, a sleep or `poll`, otherwise
     `STEP_KIND_COMPENSATABLE`.
     """
     participant: _builtins.str
@@ -365,7 +365,7 @@ class Step(_message.Message):
 
     @_builtins.property
     def action(self) -> Global___Call:
-        """The forward call. Required, except with `undo_only`, `signal` or `sleep`."""
+        """The forward call. Required, except with `undo_only`, `signal` or a sleep."""
 
     @_builtins.property
     def compensation(self) -> Global___Call:
@@ -810,8 +810,8 @@ class RetryPolicy(_message.Message):
 
     @_builtins.property
     def total_timeout(self) -> _duration_pb2.Duration:
-        """The retry budget. Unsent attempts and coordinator downtime do not count. At most 30 days. Default: 30 s for an
-        action before the point of no return, otherwise 1 h.
+        """The retry budget. Unsent attempts and coordinator downtime do not count. At most 30 days, or for a poll the saga's
+        timeout. Default: 30 s for an action before the point of no return, otherwise 1 h.
         """
 
     @_builtins.property

@@ -5,12 +5,16 @@ from dataclasses import replace
 import pytest
 
 from amends_coordinator.auth.errors import PermissionDeniedError
-from amends_coordinator.auth.policy import require_plan
+from amends_coordinator.auth.policy import require_plans
 from amends_coordinator.auth.principals import Entry, Principal
 from amends_coordinator.core.model.plan import NO_CALL, Plan, StepPlan
 from amends_coordinator.core.model.states import StepKind
 
 pytestmark = [pytest.mark.security, pytest.mark.unit]
+
+
+def require_plan(principal, plan):
+    require_plans(principal, [plan], lambda *_: None)
 
 
 def initiator(*calls):

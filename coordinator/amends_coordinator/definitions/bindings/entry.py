@@ -19,7 +19,7 @@ from amends._shared.payloads.rules import (
     payload_form,
     value_field,
 )
-from amends._shared.step_forms import Form, form_of
+from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.flow import as_binding
@@ -148,15 +148,15 @@ class EntryChecks:
         for step in (*definition.steps, *definition.on_compensated):
             certain = not (step.HasField("when") or step.best_effort) and step in definition.steps
             items = self._path(as_binding(step.for_each), None)
-            tested = [self._path(as_binding(step.when), None)]
+            tested = [self._path(as_binding(each), None) for each in (step.when, time_source(step))]
             if step.participant_input and not self._step:
                 tested.append(find_path(self._root, step.participant_input))
             if step.name == self._step and step.signal.HasField("rejected_if"):
                 tested.append(find_path(self._root, step.signal.rejected_if.response))
             yield from (_Read(path, step.name, is_test=True) for path in (items, *tested) if path is not None)
             for call, acts in ((step.action, True), (step.compensation, False), (step.lookup, False)):
-                if call.method:
-                    request = self._schema.method(call.method).input_type
+                if call.method or call.HasField("saga"):
+                    request = self._schema.signature(call).input_type
                     for path, target in self._bindings(call.request, request, items):
                         yield _Read(path, step.name, target, certain and acts, acts)
         if definition.output_type:

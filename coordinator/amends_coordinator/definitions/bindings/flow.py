@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -54,7 +55,7 @@ def check_single_answer(signal: Message, kind: Descriptor, path: str) -> None:
         raise PayloadError(f"set exactly one of {listing(names)}; got {' and '.join(given) or 'none'}", path=path)
 
 
-def as_binding(source: pb.Condition | pb.ForEach) -> pb.Binding:
+def as_binding(source: pb.Condition | pb.ForEach | pb.TimeSource) -> pb.Binding:
     """Return a binding that reads the same field. It has no source unless that is the input or another step."""
     if source.HasField("step_response"):
         return pb.Binding(step_response=source.step_response)
@@ -119,6 +120,28 @@ class FlowReaders:
         read = _getter(find_path(kind, path), needs_validation=part == "request")
         return lambda saga: [read(parse(each)) for each in payloads(saga)]
 
+    def time_us(self, source: pb.TimeSource) -> Callable[[Payloads], int]:
+        """Return a reader of a sleep's length, or of its end since the epoch. A negative value reads as 0."""
+        step, path = _location(source)
+        payloads, parse, fields = self._payloads(step), _parser(self._type(step)), find_path(self._type(step), path)
+        name = ".".join(filter(None, [f"{step}.response" if step else "input", path]))
+
+        def read(saga: Payloads) -> int:
+            try:
+                value = next((read_path(parse(each), fields) for each in payloads(saga)), None)
+                if value is not None:
+                    return max(0, _microseconds(value))
+            except ValueError as error:  # `fromisoformat` quotes the text, and the field may be sensitive.
+                reason = error if isinstance(error, UnreadableFieldError) else "it is not a time with an offset"
+                raise UnreadableResponseError(f"cannot read {name}: {reason}") from None
+            raise UnreadableResponseError(f"{name} is not set")
+
+        return read
+
+    def response_type(self, step: str) -> Descriptor | None:
+        """Return the type of a step's response if it has one, or that of the input for ""."""
+        return None if step and form_of(self._steps[step]) in (Form.SLEEP, Form.UNDO_ONLY) else self._type(step)
+
     def check_item_counts(self, given: Message) -> None:
         """Raise `PayloadError` if a list in a saga's input is too long for its fan-out."""
         for name, for_each in self.fan_outs.items():
@@ -133,8 +156,8 @@ class FlowReaders:
         step = self._steps[name]
         if form_of(step) is Form.SIGNAL:
             return self._schema.message(step.signal.message_type)
-        method = self._schema.method(step.action.method or step.compensation.method)  # an undo-only step has no action
-        return method.output_type if part == "response" else method.input_type
+        types = self._schema.signature(step.compensation if step.undo_only else step.action)
+        return types.output_type if part == "response" else types.input_type
 
     def _payloads(self, step: str, part: str = "response") -> Callable[[Payloads], list[bytes]]:
         if not step:
@@ -157,12 +180,21 @@ def responding_item(saga: Saga, fan_out: StepName, index: int) -> StepName:
     return item_name(fan_out, nth(SagaView(saga).index.items.get(fan_out, NO_ITEMS).responded, index))
 
 
+def _microseconds(value: Value) -> int:
+    """Convert a Duration, a Timestamp, or the text of a datetime with its offset."""
+    if not isinstance(value, str):
+        return int(value.seconds) * 1_000_000 + int(value.nanos) // 1_000
+    if (time := datetime.fromisoformat(value)).utcoffset() is None:
+        raise ValueError("the datetime has no offset")
+    return (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+
+
 def _timed_out(saga: Payloads, step: StepName) -> bool:
     wait = saga.intent(step, ACTION)
     return wait is not None and wait.state is IntentState.TIMED_OUT
 
 
-def _location(source: pb.Condition | pb.ForEach) -> tuple[str, str]:
+def _location(source: pb.Condition | pb.ForEach | pb.TimeSource) -> tuple[str, str]:
     return source.step_response.step, source.step_response.path or source.input
 
 

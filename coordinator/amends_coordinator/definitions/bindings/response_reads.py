@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from amends._shared.step_forms import time_source
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding
 
 if TYPE_CHECKING:
@@ -21,7 +22,8 @@ def response_reads(definition: pb.SagaDefinition) -> dict[str, tuple[str, ...]]:
     """Return the dotted paths by step. A message that is passed on whole is not read."""
     reads = set(_template_reads(definition.output))
     for step in (*definition.steps, *definition.on_compensated):
-        reads.update(_Read(each.step, each.path) for each in (step.when.step_response, step.for_each.step_response))
+        for each in (step.when, step.for_each, time_source(step)):
+            reads.add(_Read(each.step_response.step, each.step_response.path))
         reads.update(_Read(step.name, each.response) for each in (step.action.rejected_if, step.poll.until))
         for call in (step.action, step.compensation, step.lookup):
             reads.update(_template_reads(call.request))

@@ -254,6 +254,8 @@ def _same_field(wanted: FieldDescriptor, sources: Sequence[tuple[str, str, Descr
 
 
 def _copy_binding(target: str, source: SourceField) -> pb.Binding:
+    if source.kind == "input":
+        return pb.Binding(target=target, input=source.path)
     place = pb.StepField(step=source.step, path=source.path)
     if source.kind == "step_request":
         return pb.Binding(target=target, step_request=place)

@@ -41,10 +41,10 @@ def participant_symbols(files: FileDescriptorSet) -> Symbols:
     return {name: symbol for file in own for name, symbol in symbols_of(file)}
 
 
-def conflicts(others: Mapping[str, Symbols], new: Symbols) -> list[str]:
+def conflicts(others: Mapping[str, Symbols], new: Symbols, *, kind: str = "participant") -> list[str]:
     """Describe each incompatibility between `new` and the symbols of other participants, keyed by participant."""
     return [
-        f"{quote(name)} is incompatible with participant {quote(participant)}: {reason}"
+        f"{quote(name)} is incompatible with {kind} {quote(participant)}: {reason}"
         for participant, theirs in sorted(others.items())
         for name, reason in _Comparison(new, theirs).run()
     ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from google.protobuf import (
     any_pb2,
@@ -17,7 +17,7 @@ from google.protobuf import (
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
 
-from amends.v1 import annotations_pb2
+from amends.v1 import annotations_pb2, dead_letter_notice_pb2
 from amends_coordinator.definitions.errors import DescriptorError, did_you_mean, listing, nearest, quote
 from amends_coordinator.definitions.protobuf.descriptors import add_file, canonical_file, closure, symbols_of
 
@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from google.protobuf.descriptor import Descriptor, MethodDescriptor, ServiceDescriptor
+
+    from amends.v1.saga_definition_pb2 import Call
+
+NOTICE_TYPE = dead_letter_notice_pb2.DeadLetterNotice.DESCRIPTOR.full_name
 
 BUILTIN_FILES = {
     module.DESCRIPTOR.name: FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
@@ -38,9 +42,17 @@ BUILTIN_FILES = {
         timestamp_pb2,
         wrappers_pb2,
         annotations_pb2,
+        dead_letter_notice_pb2,
     )
 }
 """Files that ship with protobuf or amends, which clients may omit."""
+
+
+class Signature(NamedTuple):
+    """The request and response types of a call."""
+
+    input_type: Descriptor
+    output_type: Descriptor
 
 
 class Schema:
@@ -86,6 +98,14 @@ class Schema:
             instead = did_you_mean(name, known) or f"; choose one of: {listing(known)}"
             raise DescriptorError(f"service {service_name} has no method {quote(name)}{instead}")
         return method
+
+    def signature(self, call: Call) -> Signature:
+        """Return the types of a call's method, or of its resolved child saga."""
+        if not call.HasField("saga"):
+            method = self.method(call.method)
+            return Signature(method.input_type, method.output_type)
+        output = "" if call.detached else call.saga.output_type
+        return Signature(self.message(call.saga.input_type), self.message(output or "google.protobuf.Empty"))
 
     def service(self, full_name: str) -> ServiceDescriptor:
         """Return a service by its full name."""

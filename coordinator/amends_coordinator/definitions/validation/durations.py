@@ -17,6 +17,7 @@ HOUR_US = 3_600 * SECOND_US
 DAY_US = 24 * HOUR_US
 
 SAGA_TIMEOUT_US = HOUR_US
+LONGEST_SAGA_US = 366 * DAY_US
 CALL_TIMEOUT_US = 5 * SECOND_US
 REFUSAL_COUNT = 10
 MAX_REFUSALS = 10_000
@@ -31,6 +32,7 @@ class Budget:
     initial_delay_us: int
     maximum_delay_us: int
     total_timeout_us: int
+    longest_total_us: int = 30 * DAY_US
 
 
 SHORT_BUDGET = Budget(
@@ -109,7 +111,9 @@ def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: Vi
             f"{path}.maximum_delay",
             f"must be at least initial_delay ({readable(initial_us)}), got {readable(maximum_us)}",
         )
-    total = DurationRule(path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=30 * DAY_US)
+    total = DurationRule(
+        path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=budget.longest_total_us
+    )
     total.fill(policy.total_timeout, violations, given=policy.HasField("total_timeout"))
     if not 0 <= policy.maximum_attempts <= MAX_ATTEMPTS:
         violations.add(f"{path}.maximum_attempts", f"must be from 1 to {MAX_ATTEMPTS}, got {policy.maximum_attempts}")

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from amends._shared.payloads.rules import pointless_test
-from amends._shared.step_forms import Form, form_of
+from amends._shared.payloads.rules import OFFSET_DATETIME, field_rule, pointless_test
+from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.bindings.sources import source_shape
 from amends_coordinator.definitions.errors import did_you_mean, listing, quote
@@ -28,11 +29,13 @@ POLL_INTERVAL_US = 10 * SECOND_US
 LONGEST_FAN_OUT_NAME = 60
 """Leaves room for ".999" in the ledger's step column."""
 
-_FLOW_FIELDS = {"for_each", *Form} - {Form.CALL}
+_FLOW_FIELDS = {"for_each", "sleep_for", "sleep_until", *Form} - {Form.CALL}
 _COMMON = frozenset({"name", "kind", "after", "after_none", "when"})
 _ALLOWED_FIELDS = {
     "signal": _COMMON | {"signal", "best_effort"},
     "sleep": _COMMON | {"sleep"},
+    "sleep_for": _COMMON | {"sleep_for"},
+    "sleep_until": _COMMON | {"sleep_until"},
     "undo_only": _COMMON | {"undo_only", "compensation", "participant", "participant_input", "guarantee", "on_unknown"},
 }
 _ALLOWED_KINDS = {
@@ -41,6 +44,8 @@ _ALLOWED_KINDS = {
     "undo_only": ("COMPENSATABLE",),
     "signal": ("READ_ONLY",),
     "sleep": ("READ_ONLY",),
+    "sleep_for": ("READ_ONLY",),
+    "sleep_until": ("READ_ONLY",),
     "poll": ("READ_ONLY",),
 }
 _BOOL = Shape(form="single", name="bool")
@@ -96,6 +101,7 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
         if (message := scope.steps[source.step].response if source.step else scope.input) is not None:
             fields = find_path(message, source.path or step.when.input)
             _check_outcome(step.when, fields, f"{path}.when", violations, may_be_missing=bool(source.step))
+    _check_time_source(step, scope, path, violations)
     response = scope.steps[step.name].response
     if step.action.HasField("rejected_if"):
         check_response_condition(step.action.rejected_if, response, f"{path}.action.rejected_if", violations)
@@ -125,7 +131,26 @@ def check_response_condition(
             violations.add(f"{path}.response", str(error))
 
 
-def _shape(source: pb.Condition | pb.ForEach, scope: Scope, path: str, violations: ViolationList) -> Shape | None:
+def _check_time_source(step: pb.Step, scope: Scope, path: str, violations: ViolationList) -> None:
+    source, is_until = time_source(step), step.HasField("sleep_until")
+    if not (is_until or step.HasField("sleep_for")):
+        return
+    path += ".sleep_until" if is_until else ".sleep_for"
+    wanted, in_python = ("Timestamp", "datetime") if is_until else ("Duration", "timedelta")
+    shape = _shape(source, scope, path, violations)
+    if shape is None or shape == Shape(form="single", name=f"google.protobuf.{wanted}"):
+        return
+    read = source.step_response
+    if is_until and shape == STRING and (message := scope.steps[read.step].response if read.step else scope.input):
+        rule = field_rule(find_path(message, read.path or source.input)[-1])
+        if rule is not None and rule.value.constraints == OFFSET_DATETIME:
+            return
+    violations.add(path, f"the field is of type {shape}; name a google.protobuf.{wanted} (in Python, a {in_python})")
+
+
+def _shape(
+    source: pb.Condition | pb.ForEach | pb.TimeSource, scope: Scope, path: str, violations: ViolationList
+) -> Shape | None:
     binding = as_binding(source)
     if binding.WhichOneof("source") is None:
         violations.add(path, "a source is required: input or step_response")
@@ -175,9 +200,11 @@ def _check_undo_only(step: pb.Step, definition: pb.SagaDefinition, path: str, vi
 
 
 def _fill_for_each(step: pb.Step, path: str, violations: ViolationList) -> None:
-    concurrency = step.for_each.concurrency = step.for_each.concurrency or DEFAULT_CONCURRENCY
-    if not 1 <= concurrency <= MAX_CONCURRENCY:
-        violations.add(f"{path}.for_each.concurrency", f"must be from 1 to {MAX_CONCURRENCY}, got {concurrency}")
+    has_child = step.action.HasField("saga") or step.compensation.HasField("saga")
+    default, limit = (MAX_ITEMS, MAX_ITEMS) if has_child else (DEFAULT_CONCURRENCY, MAX_CONCURRENCY)
+    concurrency = step.for_each.concurrency = step.for_each.concurrency or default
+    if not 1 <= concurrency <= limit:
+        violations.add(f"{path}.for_each.concurrency", f"must be from 1 to {limit}, got {concurrency}")
     if len(step.name) > LONGEST_FAN_OUT_NAME:
         violations.add(f"{path}.name", f"a for_each step's name has at most {LONGEST_FAN_OUT_NAME} characters")
 

@@ -10,6 +10,7 @@ import hashlib
 import re
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from threading import Lock
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,7 @@ from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX, child_calls
 from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
@@ -44,20 +46,27 @@ from amends_coordinator.definitions.protobuf.participant_types import (
     TypeSource,
     with_standard_types,
 )
-from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.protobuf.schema import NOTICE_TYPE, Schema
 from amends_coordinator.definitions.protobuf.type_index import TypeIndex
+from amends_coordinator.definitions.validation.children import (
+    check_child_options,
+    check_child_types,
+    default_timeout_us,
+    fill_handler,
+    resolve_children,
+)
 from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries, require_step_count
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
     LONG_BUDGET,
-    SAGA_TIMEOUT_US,
+    LONGEST_SAGA_US,
     SHORT_BUDGET,
     DurationRule,
     fill_retry,
 )
 from amends_coordinator.definitions.validation.flow import check_flow_sources, check_form, fill_flow
 from amends_coordinator.definitions.validation.step_calls import CallResolver, fill_options
-from amends_coordinator.definitions.validation.step_order import fill_order
+from amends_coordinator.definitions.validation.step_order import check_names, fill_order
 from amends_coordinator.definitions.validation.templates import (
     canonicalize_request,
     check_filled,
@@ -70,7 +79,7 @@ from amends_coordinator.definitions.validation.waits import check_branches, chec
 from amends_coordinator.sizes import RESOLVE_CACHE_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
@@ -82,6 +91,7 @@ if TYPE_CHECKING:
 __all__ = ["InvalidDefinitionError", "resolve"]
 
 DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
+DEAD_LETTER_TIMEOUT_US = 30 * DAY_US
 
 
 def resolve(
@@ -90,6 +100,7 @@ def resolve(
     announced: AnnouncedTypes = (),
     steps_required: bool = True,
     templates_used: bool = True,
+    registered: Mapping[tuple[str, str], pb.SagaDefinition] | None = None,
 ) -> pb.SagaDefinition:
     """Return a resolved copy of a definition, with its version and descriptors and without `create_time`.
 
@@ -98,6 +109,7 @@ def resolve(
         announced: Participants' descriptors, for types and methods that the definition does not carry.
         steps_required: False for the definitions of client-driven sagas.
         templates_used: False if a client supplies whole requests, so that nothing is built from the templates.
+        registered: The resolved definitions of the children that are references, by their name and version as given.
 
     Raises:
         InvalidDefinitionError: Lists every violation.
@@ -105,7 +117,7 @@ def resolve(
     require_step_count(len(definition.steps), len(definition.on_compensated))
     # What `may_serve` allows is not part of the cache's key.
     has_grants = any(isinstance(each, TypeSource) and each.may_serve for each in announced)
-    resolver = _resolve if has_grants else _resolve_cached
+    resolver = partial(_resolve, registered=registered) if has_grants or registered else _resolve_cached
     return deepcopy(resolver(definition, announced, steps_required=steps_required, templates_used=templates_used))
 
 
@@ -119,7 +131,12 @@ def _cache_key(definition: pb.SagaDefinition, announced: AnnouncedTypes, **optio
 
 
 def _resolve(
-    definition: pb.SagaDefinition, announced: AnnouncedTypes, *, steps_required: bool, templates_used: bool
+    definition: pb.SagaDefinition,
+    announced: AnnouncedTypes,
+    *,
+    steps_required: bool,
+    templates_used: bool,
+    registered: Mapping[tuple[str, str], pb.SagaDefinition] | None = None,
 ) -> pb.SagaDefinition:
     if has_too_many_entries(definition):
         raise InvalidDefinitionError((Violation("definition", TOO_MANY_ENTRIES),))
@@ -127,6 +144,7 @@ def _resolve(
     resolved.CopyFrom(definition)
     resolved.ClearField("version")
     resolved.ClearField("create_time")
+    resolve_children(resolved, partial(resolve, announced=announced, registered=registered), registered or {})
     violations = ViolationList()
     schema = _schema_for(resolved, announced, violations)
     check_files(resolved.descriptors, violations)
@@ -154,11 +172,30 @@ def version_of(resolved: pb.SagaDefinition) -> str:
     content.CopyFrom(resolved)
     for field in ("version", "create_time", "descriptors"):
         content.ClearField(field)
+    for _, call in child_calls(content):  # The version stands for the rest.
+        call.saga.CopyFrom(pb.SagaDefinition(name=call.saga.name, version=call.saga.version))
     digest = hashlib.sha256(content.SerializeToString(deterministic=True))
     for file in sorted(resolved.descriptors.file, key=lambda file: file.name):
         if not is_library_file(file.name):
             digest.update(file_digest(file).encode())
     return digest.hexdigest()[:16]
+
+
+def dead_letter_saga(resolved: pb.SagaDefinition) -> pb.SagaDefinition:
+    """Return the resolved definition whose only step is the `on_dead_letter` step of another."""
+    derived = pb.SagaDefinition(
+        name=f"{DEAD_LETTER_PREFIX}{resolved.name}",
+        input_type=NOTICE_TYPE,
+        steps=[resolved.on_dead_letter],
+        compensation_failure_policy=pb.COMPENSATION_FAILURE_POLICY_CONTINUE,
+    )
+    derived.timeout.FromMicroseconds(DEAD_LETTER_TIMEOUT_US)
+    schema = Schema(resolved.descriptors)
+    schema.message(NOTICE_TYPE)
+    schema.signature(resolved.on_dead_letter.action)
+    derived.descriptors.CopyFrom(schema.used_files())
+    derived.version = version_of(derived)
+    return derived
 
 
 def capped_version_of(content: bytes) -> str:
@@ -178,7 +215,7 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
     """
     own = with_standard_types(readable_files(definition.descriptors).file)
     types = ParticipantTypes(own, announced)
-    steps = (*definition.steps, *definition.on_compensated)
+    steps = (*definition.steps, *definition.on_compensated, definition.on_dead_letter)
     methods = [call.method for step in steps for call in (step.action, step.compensation, step.lookup)]
     annotated = [method for step in steps for method in types.annotated_methods(step.action.method)]
     for method in dict.fromkeys((*methods, *annotated, *builder_methods(definition).values())):
@@ -193,6 +230,7 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
         )
     for conflict in dict.fromkeys(types.conflicts(parts)):
         violations.add("descriptors", f"{conflict}; make the types wire-compatible, or rename a package")
+    sources += (call.saga.descriptors.file for _, call in child_calls(definition))
     merged = FileDescriptorSet(file=TypeIndex(own.file, *sources).files.values() if sources else ())
     return Schema(own, merged, *types.others(), unserved=types.unserved)
 
@@ -215,9 +253,12 @@ class _Resolution:
         definition = self._definition
         self._check_header()
         order = fill_order(definition, self._violations)
+        rule = DurationRule(path="timeout", default_us=default_timeout_us(definition), longest_us=LONGEST_SAGA_US)
+        rule.fill(definition.timeout, self._violations, given=definition.HasField("timeout"))
         for index, step in enumerate(definition.steps):
             path = f"steps[{index}]"
             check_form(step, path, self._violations)
+            check_child_options(step, path, self._violations)
             self._types.setdefault(step.name, types := self._fill_calls(step, path))
             check_wait(step, types, path, self._violations)
             fill_flow(step, definition, path, self._violations, forward_only=order.is_forward_only(index))
@@ -227,6 +268,7 @@ class _Resolution:
         for index, step in enumerate(definition.on_compensated):
             path = f"on_compensated[{index}]"
             check_form(step, path, self._violations)
+            check_child_options(step, path, self._violations)
             self._types.setdefault(step.name, self._calls.fill_on_compensated(step, path))
             fill_options(step, path, self._violations)
             check_chosen(step, self._input, path, self._violations)
@@ -238,9 +280,13 @@ class _Resolution:
                 scope = self._scope(frozenset(), own=step.name, knows_failure=True)
                 self._check(step.compensation, scope, f"steps[{index}].compensation.request")
         self._check_output()
+        if definition.HasField("on_dead_letter"):
+            self._resolve_handler(definition.on_dead_letter, "on_dead_letter")
         check_builders(definition, self._schema, self._violations)
         if not self._violations:
-            check_branches(definition, self._schema, self._types, self._violations)
+            check_child_types(definition, self._schema, self._violations)
+            check_branches(definition, self._schema, self._violations)
+            _mark_policy(definition)
         for step in filter(is_wait_kind, definition.steps):
             step.kind = pb.STEP_KIND_WAIT
 
@@ -258,8 +304,28 @@ class _Resolution:
             number = int(definition.compensation_failure_policy)
             reason = f"unknown policy {number}; choose CONTINUE or HALT"
             violations.add("compensation_failure_policy", reason)
-        rule = DurationRule(path="timeout", default_us=SAGA_TIMEOUT_US, longest_us=30 * DAY_US)
-        rule.fill(definition.timeout, violations, given=definition.HasField("timeout"))
+
+    def _resolve_handler(self, step: pb.Step, path: str) -> None:
+        """Resolve `on_dead_letter`, whose input is the notice."""
+        fill_handler(step, path, self._violations)
+        check_names(step, path, {}, self._violations)
+        notice = self._message(NOTICE_TYPE, path)
+        if self._violations.at(f"{path}.action"):
+            return
+        types, request, place = (
+            self._calls.fill_on_compensated(step, path),
+            step.action.request,
+            f"{path}.action.request",
+        )
+        self._fill_budgets(step, LONG_BUDGET, path)
+        scope = replace(self._scope(frozenset(), own=step.name), input=notice, steps={step.name: types})
+        check_flow_sources(step, scope, path, self._violations)
+        if types.request is not None and types.request.fields and not request.ByteSize():
+            resolve_by_name(request, types.request, [("input", "", notice)], place, self._violations)
+            if not request.bindings:
+                problem = f"no field of {types.request.full_name} matches one of {NOTICE_TYPE} by name and type"
+                self._violations.add(place, f"{problem}; bind the request")
+        self._resolve_action(step.action, scope, place, is_whole=True)
 
     def _fill_calls(self, step: pb.Step, path: str) -> StepTypes:
         match form_of(step):
@@ -272,10 +338,11 @@ class _Resolution:
                 return StepTypes(lacks=("step_request", "step_response"))
 
     def _fill_budgets(self, step: pb.Step, budget: Budget, path: str) -> None:
-        if step.HasField("action"):
+        if step.HasField("action") and not step.action.HasField("saga"):
             budget = SHORT_BUDGET if step.best_effort else budget
+            budget = replace(budget, longest_total_us=LONGEST_SAGA_US) if step.HasField("poll") else budget
             fill_retry(step.action.retry, budget, f"{path}.action.retry", self._violations)
-        if step.HasField("compensation"):
+        if step.HasField("compensation") and not step.compensation.HasField("saga"):
             fill_retry(step.compensation.retry, LONG_BUDGET, f"{path}.compensation.retry", self._violations)
         if step.HasField("lookup"):
             fill_retry(step.lookup.retry, LONG_BUDGET, f"{path}.lookup.retry", self._violations)
@@ -309,12 +376,12 @@ class _Resolution:
             scope = self._scope(readable, own=step.name, awaits_response=True)
             self._resolve(step.lookup, scope, (request,), f"{path}.lookup")
 
-    def _resolve_action(self, call: pb.Call, scope: Scope, path: str) -> None:
-        target, known = self._calls.request_type(call.method), len(self._violations)
+    def _resolve_action(self, call: pb.Call, scope: Scope, path: str, *, is_whole: bool = False) -> None:
+        target, known = self._calls.request_type(call), len(self._violations)
         self._check(call, scope, path)
         if target is not None and len(self._violations) == known:
             check_required(call.request, target, path, self._violations)
-            if self._is_declared:  # The literals of a client's step are not part of its template.
+            if self._is_declared or is_whole:  # The literals of a client's step are not part of its template.
                 check_python_fields(call.request, target, path, self._violations)
         canonicalize_request(call)
 
@@ -325,7 +392,7 @@ class _Resolution:
         sources: Sequence[tuple[str, str, Descriptor | None]],
         path: str,
     ) -> None:
-        target, known = self._calls.request_type(call.method), len(self._violations)
+        target, known = self._calls.request_type(call), len(self._violations)
         place = f"{path}.request"
         self._check(call, scope, place)
         if target is not None and len(self._violations) == known:
@@ -341,7 +408,7 @@ class _Resolution:
         canonicalize_request(call)
 
     def _check(self, call: pb.Call, scope: Scope, path: str) -> None:
-        target = self._calls.request_type(call.method)
+        target = self._calls.request_type(call)
         if target is not None:
             check_template(call.request, target, scope, path, self._violations)
 
@@ -384,6 +451,13 @@ class _Resolution:
         except DescriptorError as error:
             self._violations.add(path, str(error))
             return None
+
+
+def _mark_policy(definition: pb.SagaDefinition) -> None:
+    """Give a definition that an older node would run incompletely a policy that such a node cannot read."""
+    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy).removesuffix("_EXTENDED")
+    suffix = "_EXTENDED" if definition.built_by or definition.HasField("on_dead_letter") else ""
+    definition.compensation_failure_policy = pb.CompensationFailurePolicy.Value(policy + suffix)
 
 
 def check_files(files: FileDescriptorSet, violations: ViolationList) -> None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, MethodDescriptor
 
     from amends_coordinator.definitions.errors import ViolationList
-    from amends_coordinator.definitions.protobuf.schema import Schema
+    from amends_coordinator.definitions.protobuf.schema import Schema, Signature
 
 LONGEST_METHOD = 256
 """The width of the ledger's column, in characters."""
@@ -47,17 +47,23 @@ class CallResolver:
         self._violations = violations
         self._methods: dict[str, MethodDescriptor | DescriptorError] = {}
 
-    def request_type(self, method: str) -> Descriptor | None:
-        """Return a method's request type, or None if the method is unknown."""
-        found = self._find(method)
+    def request_type(self, call: pb.Call) -> Descriptor | None:
+        """Return a call's request type, or None if it is unknown."""
+        if call.HasField("saga"):
+            return self._child_types(call).request
+        found = self._find(call.method)
         return None if isinstance(found, DescriptorError) else found.input_type
 
     def fill(self, step: pb.Step, path: str) -> StepTypes:
         """Validate a step's methods and fill in its compensation, lookup and call defaults."""
         if step.undo_only:
             self._check_guarantee(step.guarantee, f"{path}.guarantee")
-            self._fill_compensation(step, None, f"{path}.compensation", "")
+            self._fill_compensation(step, f"{path}.compensation", "", is_required=False)
             return StepTypes(lacks=("step_request", "step_response"))
+        if step.action.HasField("saga"):
+            self._check_guarantee(step.guarantee, f"{path}.guarantee")
+            self._fill_compensation(step, f"{path}.compensation", "", is_required=True)
+            return self._child_types(step.action)
         action = self._method(step.action.method, f"{path}.action.method", "")
         options = annotation_of(action) if action is not None else None
         annotation = f" (named by the annotation of {step.action.method})"
@@ -67,7 +73,8 @@ class CallResolver:
             _add_annotated_calls(step, action, options)
         self._check_guarantee(step.guarantee, f"{path}.guarantee")
         self._fill_call(step.action, step, options, f"{path}.action")
-        self._fill_compensation(step, action, f"{path}.compensation", undo_origin)
+        # An invalid method has no annotation to read.
+        self._fill_compensation(step, f"{path}.compensation", undo_origin, is_required=action is not None)
         self._fill_lookup(step, action, f"{path}.lookup", lookup_origin)
         may_look_up = step.kind != pb.STEP_KIND_READ_ONLY
         fill_action_codes(step, options, f"{path}.action", self._violations, may_look_up=may_look_up)
@@ -80,6 +87,8 @@ class CallResolver:
                 self._violations.add(
                     f"{path}.{name}", "not allowed: an on_compensated step is retried until it succeeds"
                 )
+        if step.action.HasField("saga"):
+            return self._child_types(step.action)
         action = self._method(step.action.method, f"{path}.action.method", "")
         options = annotation_of(action) if action is not None else None
         self._check_guarantee(step.guarantee, f"{path}.guarantee")
@@ -87,16 +96,23 @@ class CallResolver:
         fill_action_codes(step, options, f"{path}.action", self._violations, may_look_up=False)
         return _types_of(action)
 
-    def _fill_compensation(self, step: pb.Step, action: MethodDescriptor | None, path: str, origin: str) -> None:
+    def _child_types(self, call: pb.Call) -> StepTypes:
+        try:
+            return _types_of(self._schema.signature(call))
+        except DescriptorError as error:
+            self._violations.add("descriptors", f"cannot load the types of child saga {quote(call.saga.name)}: {error}")
+            return StepTypes()
+
+    def _fill_compensation(self, step: pb.Step, path: str, origin: str, *, is_required: bool) -> None:
         if step.HasField("compensation"):
-            method = self._method(step.compensation.method, f"{path}.method", origin)
-            options = annotation_of(method) if method is not None else None
-            self._fill_call(step.compensation, step, options, path)
-            fill_compensation_codes(step.compensation, options, path, self._violations)
+            if not step.compensation.HasField("saga"):
+                method = self._method(step.compensation.method, f"{path}.method", origin)
+                options = annotation_of(method) if method is not None else None
+                self._fill_call(step.compensation, step, options, path)
+                fill_compensation_codes(step.compensation, options, path, self._violations)
             if step.kind != pb.STEP_KIND_COMPENSATABLE:
                 self._violations.add(path, "only a compensatable step has a compensation; remove it or change the kind")
-        # An invalid method has no annotation to read.
-        elif step.kind == pb.STEP_KIND_COMPENSATABLE and action is not None:
+        elif step.kind == pb.STEP_KIND_COMPENSATABLE and is_required:
             self._violations.add(
                 path,
                 "a compensatable step needs a compensation; set it here or in the action's option (amends.v1.step),"
@@ -104,7 +120,7 @@ class CallResolver:
             )
 
     def _fill_lookup(self, step: pb.Step, action: MethodDescriptor | None, path: str, origin: str) -> None:
-        if not step.HasField("lookup"):
+        if not step.HasField("lookup") or step.lookup.HasField("saga"):
             return
         if step.kind == pb.STEP_KIND_READ_ONLY:
             self._violations.add(path, "a read-only step has nothing to look up; remove the lookup")
@@ -169,7 +185,7 @@ class CallResolver:
         return found
 
 
-def _types_of(action: MethodDescriptor | None) -> StepTypes:
+def _types_of(action: MethodDescriptor | Signature | None) -> StepTypes:
     if action is None:
         return StepTypes()
     return StepTypes(request=action.input_type, response=action.output_type)

@@ -58,7 +58,7 @@ def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> Step
     first_use: dict[str, str] = {}
     for path, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
         for index, step in enumerate(steps):
-            _check_names(step, f"{path}[{index}]", first_use, violations)
+            check_names(step, f"{path}[{index}]", first_use, violations)
     for index, step in enumerate(definition.steps):
         _fill_kind(step, f"steps[{index}].kind", violations)
     for index, step in enumerate(definition.on_compensated):
@@ -71,7 +71,8 @@ def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> Step
     return order
 
 
-def _check_names(step: pb.Step, path: str, first_use: dict[str, str], violations: ViolationList) -> None:
+def check_names(step: pb.Step, path: str, first_use: dict[str, str], violations: ViolationList) -> None:
+    """Validate the names of a step and its participant. `first_use` has the path of each earlier step's name."""
     first = first_use.setdefault(step.name, path)
     if not STEP_NAME.fullmatch(step.name):
         violations.add(

@@ -216,6 +216,7 @@ def check_filled(
         if not choice & (filled | left_empty):
             # The name of a function step's method does not exist in Python.
             method = f"STEP.bind({target.name})" if payload_form(target) else call.method.rpartition("/")[2]
+            method = call.saga.name or method
             is_undo = path.endswith(".compensation.request")
             violations.add(path, _unfilled_message(name, choice, method, is_undo=is_undo))
 

@@ -8,11 +8,14 @@ from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
 from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.bindings.python_targets import is_python_target, takes_none
 from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.fields import find_path, is_required
-from amends_coordinator.definitions.validation.durations import DAY_US, DurationRule
+from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.validation.children import awaited_child
+from amends_coordinator.definitions.validation.durations import LONGEST_SAGA_US, DurationRule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -21,7 +24,6 @@ if TYPE_CHECKING:
 
     from amends_coordinator.definitions.bindings.sources import StepTypes
     from amends_coordinator.definitions.errors import ViolationList
-    from amends_coordinator.definitions.protobuf.schema import Schema
 
 
 def is_wait_kind(step: pb.Step) -> bool:
@@ -31,8 +33,8 @@ def is_wait_kind(step: pb.Step) -> bool:
 
 def check_wait(step: pb.Step, types: StepTypes, path: str, violations: ViolationList) -> None:
     """Validate the options of one step, before its timeout is filled."""
-    if form_of(step) is Form.SLEEP:
-        DurationRule(path=f"{path}.sleep", default_us=None, longest_us=30 * DAY_US).fill(
+    if step.HasField("sleep"):
+        DurationRule(path=f"{path}.sleep", default_us=None, longest_us=LONGEST_SAGA_US).fill(
             step.sleep, violations, given=True
         )
     if step.signal.continue_on_timeout and not step.signal.HasField("timeout"):
@@ -54,27 +56,31 @@ def check_timed_out(step: pb.Step, readable: frozenset[str], types: Mapping[str,
     return "" if name in readable else f"{name} may not have run yet; add it to `after`"
 
 
-def check_branches(
-    definition: pb.SagaDefinition, schema: Schema, types: Mapping[str, StepTypes], violations: ViolationList
-) -> None:
+def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: ViolationList) -> None:
     """Check an otherwise valid definition's timers against its timeout, and every binding that reads an answer."""
     waits = {step.name for step in definition.steps if is_wait_kind(step)}
-    if not waits:
+    if not waits and not any(map(awaited_child, definition.steps)):
         return
-    messages = {name: each.response for name, each in types.items()} | {"": schema.message(definition.input_type)}
-    branches = Branches([*definition.steps, *definition.on_compensated], messages.get)
+    branches, message_of = _branches(definition, schema), FlowReaders(definition, schema).response_type
     if (overrun := branches.overrun(definition.timeout.ToMicroseconds())) is not None:
         violations.add("timeout", overrun[1])
     after_rollback = {step.name: step for step in definition.on_compensated}
     for reader, template, built, path in _templates(definition, schema):
         for binding in template.bindings:
             source = binding.step_response
-            if source.step in waits and (message := messages[source.step]) is not None:
+            if source.step in waits and (message := message_of(source.step)) is not None:
                 outcomes = branches.outcomes(source.step, reader)
                 if reader in after_rollback and not _is_guarded(after_rollback[reader], source.step):
                     outcomes |= {NO_RESPONSE}
                 if problem := _invented_value(binding, message, Target(built, binding.target), outcomes):
                     violations.add(path, problem)
+
+
+def _branches(definition: pb.SagaDefinition, schema: Schema) -> Branches:
+    children = {step.name: child for step in definition.steps if (child := awaited_child(step)) is not None}
+    sleeps_us = {name: _branches(child, Schema(child.descriptors)).longest_us() for name, child in children.items()}
+    steps = [*definition.steps, *definition.on_compensated]
+    return Branches(steps, FlowReaders(definition, schema).response_type, sleeps_us)
 
 
 def _is_guarded(step: pb.Step, wait: str) -> bool:
@@ -87,8 +93,8 @@ def _templates(
     for group in ("steps", "on_compensated"):
         for index, step in enumerate(getattr(definition, group)):
             for name in ("action", "compensation", "lookup"):
-                if (call := getattr(step, name)).method:
-                    request = schema.method(call.method).input_type
+                if step.HasField(name):
+                    request = schema.signature(call := getattr(step, name)).input_type
                     yield step.name, call.request, request, f"{group}[{index}].{name}.request"
     if definition.output_type:
         yield "", definition.output, schema.message(definition.output_type), "output"

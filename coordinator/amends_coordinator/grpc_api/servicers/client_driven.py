@@ -16,11 +16,11 @@ from amends._shared.threads import to_thread
 from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
-from amends_coordinator.auth.policy import require_participants, require_plan, require_start
+from amends_coordinator.auth.policy import require_plans, require_start
 from amends_coordinator.core.client_driven import announced_effect, effect_deadline, is_abandoned, not_open
 from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
-from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
+from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome, StepKind
 from amends_coordinator.core.text import clean_text
@@ -32,6 +32,7 @@ from amends_coordinator.definitions.client_driven import (
 )
 from amends_coordinator.definitions.compiled import calls_of
 from amends_coordinator.definitions.errors import InvalidDefinitionError
+from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.definitions.validation.counts import MAX_ENTRIES, TOO_MANY_ENTRIES, require_step_count
 from amends_coordinator.definitions.validation.step_order import STEP_NAME
 from amends_coordinator.engine.watch import WAIT_STATES
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.client import AddedStep
     from amends_coordinator.core.model.saga import Intent, Saga
-    from amends_coordinator.definitions.protobuf.participant_types import TypeSource
+    from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes, TypeSource
     from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.servicers.reading import SagaReader
@@ -78,7 +79,7 @@ class Batched(NamedTuple):
 
 
 Origin: TypeAlias = "Context | Batched"
-_StepRequest: TypeAlias = pb.ExecuteStepRequest | pb.AnnounceStepRequest | pb.CommitSagaRequest
+_StepRequest: TypeAlias = pb.OpenSagaRequest | pb.ExecuteStepRequest | pb.AnnounceStepRequest | pb.CommitSagaRequest
 
 
 class TemplateCache:
@@ -92,37 +93,51 @@ class TemplateCache:
         self._cache: LRUCache[bytes, StoredDefinition] = LRUCache(CACHED_TEMPLATES)
         self._resolving = asyncio.Lock()
 
-    async def header(self, request: pb.OpenSagaRequest) -> StoredDefinition:
+    async def header(self, request: pb.OpenSagaRequest, context: Origin) -> StoredDefinition:
         """Return the definition for a new saga."""
         header = empty_definition(request.name or DEFAULT_NAME)
         header.compensation_failure_policy = request.compensation_failure_policy
         if request.HasField("timeout"):
             header.timeout.CopyFrom(request.timeout)
-        return await self._stored(header.SerializeToString(), partial(resolve_header, header))
+        if not request.HasField("on_dead_letter"):
+            return await self._stored(header.SerializeToString(), partial(resolve_header, header))
+        header.on_dead_letter.CopyFrom(request.on_dead_letter)
+        descriptors = _descriptors(request, context)
+
+        def resolve(announced: AnnouncedTypes) -> definition_pb.SagaDefinition:
+            header.descriptors.CopyFrom(parse_request(FileDescriptorSet, descriptors.data))
+            return resolve_header(header, announced)
+
+        return await self._authorized(descriptors.digest + header.SerializeToString(deterministic=True), resolve)
 
     async def steps(self, requested: RequestedSteps, descriptors: DescriptorSet) -> tuple[AddedStep, ...]:
         """Validate steps and return them once their template is durable."""
+
+        def resolve(announced: AnnouncedTypes) -> definition_pb.SagaDefinition:
+            return requested.template(parse_request(FileDescriptorSet, descriptors.data), announced)
+
+        stored = await self._authorized(descriptors.digest + requested.shape(), resolve)
+        return requested.instantiate(self._definitions.compiled(stored))
+
+    async def _authorized(
+        self, shape: bytes, resolve: Callable[[AnnouncedTypes], definition_pb.SagaDefinition]
+    ) -> StoredDefinition:
+        """Return a stored definition that uses the participants' types, if the caller may make its calls."""
         try:
-            return await self._steps(requested, descriptors)
+            stored = await self._stored(shape, partial(resolve, self._type_sources()))
         except InvalidDefinitionError:
             await self._registry.refresh()  # the participant may just have registered at another node
-            return await self._steps(requested, descriptors)
+            stored = await self._stored(shape, partial(resolve, self._type_sources()))
+        if (principal := current_caller.get().principal) is not None:  # all callers share the cache
+            require_plans(principal, self._definitions.plans(stored), self._registry.possible_services)
+        return stored
 
-    async def _steps(self, requested: RequestedSteps, descriptors: DescriptorSet) -> tuple[AddedStep, ...]:
+    def _type_sources(self) -> tuple[TypeSource, ...]:
         announced = self._registry.type_sources()
         if announced != self._announced:  # unchanged sets are identical objects, which compare at once
             self._cache = LRUCache(CACHED_TEMPLATES)
         self._announced = announced
-
-        def resolve() -> definition_pb.SagaDefinition:
-            return requested.template(parse_request(FileDescriptorSet, descriptors.data), announced)
-
-        compiled = self._definitions.compiled(await self._stored(descriptors.digest + requested.shape(), resolve))
-        principal, plan = current_caller.get().principal, compiled.plan
-        require_plan(principal, plan)  # all callers share the cache
-        named = (step.participant for step in plan.by_name.values())
-        require_participants(principal, plan, named, self._registry.possible_services)
-        return requested.instantiate(compiled)
+        return announced
 
     async def _stored(self, shape: bytes, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
         cache, key = self._cache, hashlib.sha256(shape).digest()
@@ -134,13 +149,7 @@ class TemplateCache:
         return stored
 
     def _resolved(self, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
-        resolved = resolve()
-        candidate = StoredDefinition(
-            name=resolved.name,
-            version=DefinitionVersion(resolved.version),
-            content=resolved.SerializeToString(deterministic=True),
-            created_time=self._clock.now(),
-        )
+        candidate = as_stored(resolve(), self._clock.now())
         self._definitions.compiled(candidate)
         return candidate
 
@@ -172,7 +181,7 @@ class ClientDrivenService:
         trace = trace_context(context.invocation_metadata()).restricted_to(self._propagators)
         start = StartRequest(
             saga_id=saga_id,
-            definition=await self._templates.header(request),
+            definition=await self._templates.header(request, context),
             input=b"",
             labels=labels,
             traceparent=trace.traceparent,
@@ -328,6 +337,8 @@ class ClientDrivenService:
             if field.name not in _STEP_FIELDS:
                 checks.fault(f"{prefix}{field.name}", "is not supported in a client-driven saga")
         for direction, call in calls_of(step):
+            if call.HasField("saga"):
+                checks.fault(f"{prefix}{direction.lower()}.saga", "is not supported in a client-driven saga")
             path = f"{prefix}{direction.lower()}.request"
             checks.size(f"{path}.literals", len(call.request.literals.value), limit_bytes=self._limit_bytes)
             if len(call.request.bindings) > MAX_ENTRIES:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX, descendants
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.core.model.client import CLIENT_PREFIX
@@ -59,7 +60,7 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
     """Parse a request, recording violations in `checks`."""
     name, version = request.definition_name, request.definition_version
     if name:
-        checks.text("definition_name", name.removeprefix(CLIENT_PREFIX), NAME, example="order")
+        checks.stored_name("definition_name", name)
     if checks.version("definition_version", version) and not name:
         checks.fault("definition_version", "requires definition_name")
     if request.participant:
@@ -154,7 +155,7 @@ async def definition_page(
     page = pb.ListSagaDefinitionsResponse()
     read_count, page_bytes = 0, 0
     async for stored, following in _newest_first(ledger, before):
-        if stored.name.startswith(CLIENT_PREFIX):
+        if stored.name.startswith((CLIENT_PREFIX, DEAD_LETTER_PREFIX)):
             continue
         message = _without_descriptors(stored)
         if message is not None:
@@ -187,7 +188,8 @@ def _without_descriptors(stored: StoredDefinition) -> SagaDefinition | None:
     except UnreadableDefinitionError as error:
         _log.error("definition unreadable", definition=stored.name, version=stored.version, error=str(error))
         return None
-    message.ClearField("descriptors")
+    for each in (message, *descendants(message)):
+        each.ClearField("descriptors")
     return message
 
 

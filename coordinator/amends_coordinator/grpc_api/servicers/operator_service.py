@@ -8,7 +8,6 @@ from amends._shared import headers
 from amends.v1 import operator_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.principals import Role
-from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId
 from amends_coordinator.core.model.states import Direction, Resolution
 from amends_coordinator.definitions.errors import quote
@@ -253,7 +252,7 @@ def _hold_key(checks: Checks, request: pb.PlaceHoldRequest | pb.ReleaseHoldReque
     elif scope is HoldScope.PARTICIPANT:
         checks.text("target", request.target, NAME, example="payments")
     elif scope is HoldScope.DEFINITION:
-        checks.text("target", request.target.removeprefix(CLIENT_PREFIX), NAME, example="order")
+        checks.stored_name("target", request.target)
     elif request.target:
         checks.fault("target", "must be empty for a hold on everything")
     return HoldKey(scope or HoldScope.EVERYTHING, request.target)

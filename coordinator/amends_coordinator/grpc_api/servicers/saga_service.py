@@ -6,19 +6,22 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
+from amends._shared.child_sagas import descendants, is_reference
 from amends._shared.headers import MAX_RESPONSE_BYTES
 from amends._shared.threads import to_thread
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.audit import audit_entry
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
-from amends_coordinator.auth.policy import has_calls, may_replace_default, require_participants, require_plan
+from amends_coordinator.auth.policy import has_calls, may_replace_default, require_plans, require_start
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
-from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId, StepName
+from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.payloads.completion import Sender
+from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.errors import DefinitionNotFoundError, SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (
@@ -33,6 +36,7 @@ from amends_coordinator.grpc_api.servicers.operator_service import actor_name, c
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import (
     NAME,
+    VERSION,
     Checks,
     type_name,
 )
@@ -40,7 +44,7 @@ from amends_coordinator.ports.engine import BuildRequest
 from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 
 if TYPE_CHECKING:
-    from amends.v1 import saga_definition_pb2
+    from amends.v1.saga_definition_pb2 import SagaDefinition
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes
     from amends_coordinator.grpc_api.dependencies import ApiDependencies
@@ -89,13 +93,13 @@ class SagaService:
             checks.fault("definition", "is required")
         checks.raise_if_any()
         await self._registry.refresh()
+        registered = await self._referenced(request.definition)
         # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
-            candidate = await to_thread(self._resolved, request.definition, self._registry.type_sources())
+            candidate = await to_thread(self._resolved, request.definition, self._registry.type_sources(), registered)
         candidate = await self._definitions.prefer_stored(candidate)
-        principal, plan = current_caller.get().principal, self._definitions.compiled(candidate).plan
-        named = (step.participant for step in plan.by_name.values())
-        require_participants(principal, plan, named, self._registry.possible_services)
+        plans = await to_thread(self._definitions.plans, candidate)
+        require_plans(current_caller.get().principal, plans, self._registry.possible_services)
         registrant = await self._registrant(candidate, context, make_default=request.make_default)
         stored = await self._definitions.register(candidate, make_default=request.make_default, registrant=registrant)
         return pb.RegisterSagaDefinitionResponse(definition=definition_message(stored))
@@ -103,7 +107,7 @@ class SagaService:
     async def GetSagaDefinition(self, request: pb.GetSagaDefinitionRequest, _: Context) -> pb.GetSagaDefinitionResponse:
         checks = Checks()
         if (name := request.name) != TEMPLATE_NAME:
-            checks.text("name", name.removeprefix(CLIENT_PREFIX), NAME, example="order")
+            checks.stored_name("name", name)
         version = checks.version("version", request.version)
         checks.raise_if_any()
         return pb.GetSagaDefinitionResponse(definition=definition_message(await self._definitions.get(name, version)))
@@ -211,8 +215,8 @@ class SagaService:
         default = await self._ledger.default_version(candidate.name)
         if default is None:
             return Registrant(owner=principal.name, audit=audit, may_replace=False)
-        plan = self._definitions.compiled(await self._definitions.get(candidate.name, default.version)).plan
-        may_replace = may_replace_default(principal, default.owner, plan)
+        plans = self._definitions.plans(await self._definitions.get(candidate.name, default.version))
+        may_replace = may_replace_default(principal, default.owner, plans)
         if not may_replace and default.version != candidate.version and (make_default or not has_calls(principal)):
             owner = "an operator" if default.owner == OPERATOR else "another principal"
             raise PermissionDeniedError(
@@ -221,21 +225,27 @@ class SagaService:
             )
         return Registrant(owner=principal.name, audit=audit, may_replace=may_replace)
 
-    def _resolved(self, definition: saga_definition_pb2.SagaDefinition, announced: AnnouncedTypes) -> StoredDefinition:
-        """Resolve a definition and check that it compiles and can be read back."""
-        resolved = resolve(definition, announced=announced)
+    async def _referenced(self, definition: SagaDefinition) -> dict[tuple[str, str], SagaDefinition]:
+        """Return the registered definitions that its children name, or raise `DefinitionNotFoundError`."""
+        found: dict[tuple[str, str], SagaDefinition] = {}
+        for name, version in sorted(
+            {(each.name, each.version) for each in descendants(definition) if is_reference(each)}
+        ):
+            require_start(current_caller.get().principal, name)
+            if NAME.fullmatch(name) and (not version or VERSION.fullmatch(version)):  # `resolve` reports the others
+                found[name, version] = parse_definition(await self._definitions.get(name, version))
+        return found
+
+    def _resolved(
+        self, definition: SagaDefinition, announced: AnnouncedTypes, registered: dict[tuple[str, str], SagaDefinition]
+    ) -> StoredDefinition:
+        """Resolve a definition and check that it can be read back."""
+        resolved = resolve(definition, announced=announced, registered=registered)
         checks = Checks()
         if (size := resolved.ByteSize() - resolved.descriptors.ByteSize()) > DEFINITION_LIMIT_BYTES:
             checks.fault("definition", f"has {size} bytes without descriptors; at most {DEFINITION_LIMIT_BYTES}")
         checks.raise_if_any()
-        candidate = StoredDefinition(
-            name=resolved.name,
-            version=DefinitionVersion(resolved.version),
-            content=resolved.SerializeToString(deterministic=True),
-            created_time=self._clock.now(),
-        )
-        require_plan(current_caller.get().principal, self._definitions.compiled(candidate).plan)
-        return candidate
+        return as_stored(resolved, self._clock.now())
 
 
 def _sender(context: Context) -> Sender:

@@ -80,6 +80,8 @@ class StartHandler:
         payload = request.input
         definition = await self._definitions.get(request.definition_name, request.definition_version)
         compiled = self._definitions.compiled(definition)
+        for name in compiled.descendant_names:
+            require_start(current_caller.get().principal, name)
         unbuilt = "" in compiled.payload_builders and not request.input_built
         metadata = tuple(sorted(request.metadata.items())) if request.metadata else ()
         # A repeat must succeed even if the builder is down, or its validators would now refuse the input.

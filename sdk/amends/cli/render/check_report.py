@@ -114,9 +114,14 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
         yield from _step(step, step.kind.lower().replace("_", "-"))
     for step in explanation.on_compensated:
         yield from _step(step, "once the saga is compensated")
+    if explanation.on_dead_letter is not None:
+        yield from _step(explanation.on_dead_letter, "for each dead letter")
     if explanation.output_type:
         yield Text.assemble("  ", ("output", "bold"), f", a {explanation.output_type}")
         yield from (Text(f"      {cut(field, LONGEST_SENTENCE)}") for field in explanation.output)
+    for child in explanation.children:
+        yield Text.assemble("  child saga ", (child.name, "bold"), f", version {child.version}")
+        yield from (Text("  ") + line for line in _steps(child))
 
 
 def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
@@ -130,7 +135,8 @@ def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
         yield from _call(label, call)
     if step.key:
         yield _labelled("key", step.key)
-    yield _labelled("served by", step.participant)
+    if step.participant:
+        yield _labelled("served by", step.participant)
     for index, sentence in enumerate(step.when_unknown):
         yield _labelled("" if index else "if unknown", sentence)
 

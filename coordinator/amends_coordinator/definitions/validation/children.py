@@ -1,0 +1,139 @@
+"""Validates the calls that are child sagas, and the `on_dead_letter` step. See docs/concepts/child-sagas.md."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends._shared.child_sagas import child_calls, descendants, is_reference
+from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
+from amends_coordinator.definitions.errors import InvalidDefinitionError, ViolationList, quote
+from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
+from amends_coordinator.definitions.protobuf.descriptors import reachable_types
+from amends_coordinator.definitions.validation.durations import LONGEST_SAGA_US, SAGA_TIMEOUT_US
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from amends_coordinator.definitions.protobuf.schema import Schema
+
+CHILDREN_LIMIT_BYTES = 3_000_000
+"""Of a definition's resolved children together. A reference of a few bytes may stand for megabytes."""
+
+_CHILD_FIELDS = ("saga", "request", "detached")
+_HANDLER_FIELDS = ("name", "kind", "action", "participant", "guarantee")
+
+
+def resolve_children(
+    definition: pb.SagaDefinition,
+    resolve: Callable[[pb.SagaDefinition], pb.SagaDefinition],
+    registered: Mapping[tuple[str, str], pb.SagaDefinition],
+) -> None:
+    """Replace each child by its resolved definition, or raise `InvalidDefinitionError`."""
+    _require_limits(definition)
+    violations, size_bytes = ViolationList(), 0
+    for path, call in child_calls(definition):
+        child = call.saga
+        if not is_reference(child):
+            if not child.descriptors.file:
+                child.descriptors.CopyFrom(definition.descriptors)
+            try:
+                child.CopyFrom(resolve(child))
+            except InvalidDefinitionError as error:
+                for fault in error.faults:
+                    violations.add(f"{path}.saga.{fault.path}".rstrip("."), fault.description)
+        elif (child.name, child.version) in registered:
+            child.CopyFrom(registered[child.name, child.version])
+            child.ClearField("create_time")
+        else:
+            version = f" with version {quote(child.version)}" if child.version else ""
+            problem = f"there is no definition {quote(child.name)}{version}; register it first, or give it whole"
+            violations.add(f"{path}.saga", problem)
+        if (size_bytes := size_bytes + child.ByteSize()) > CHILDREN_LIMIT_BYTES:
+            violations.add(f"{path}.saga", f"the children and their descriptors exceed {CHILDREN_LIMIT_BYTES} bytes")
+            break
+    violations.raise_if_any()
+    _require_limits(definition)  # A reference brings its own children.
+
+
+def _require_limits(definition: pb.SagaDefinition) -> None:
+    violations = ViolationList()
+    if (depth := _depth(definition)) > MAX_DEPTH:
+        violations.add("steps", f"child sagas nest {depth} generations deep; the limit is {MAX_DEPTH}")
+    elif (count := sum(1 for _ in descendants(definition))) > MAX_DESCENDANTS:
+        violations.add("steps", f"{count} calls are sagas, counting those of children; the limit is {MAX_DESCENDANTS}")
+    violations.raise_if_any()
+
+
+def _depth(definition: pb.SagaDefinition) -> int:
+    return max((1 + _depth(call.saga) for _, call in child_calls(definition)), default=0)
+
+
+def check_child_options(step: pb.Step, path: str, violations: ViolationList) -> None:
+    """Report the options of a step that do not apply to a child saga, or apply only to one."""
+    if step.lookup.HasField("saga"):
+        violations.add(f"{path}.lookup.saga", "a lookup cannot be a saga; name a method")
+    for name, call in (("action", step.action), ("compensation", step.compensation), ("lookup", step.lookup)):
+        if call.detached and not (call.HasField("saga") and name == "action"):
+            violations.add(f"{path}.{name}.detached", "only allowed on an action that is a saga")
+        elif call.detached and step.kind != pb.STEP_KIND_RETRIABLE:
+            problem = "nothing undoes a detached child; make the step retriable, or move it to on_compensated"
+            violations.add(f"{path}.{name}.detached", problem)
+        for field, _ in call.ListFields() if call.HasField("saga") else ():
+            if field.name not in _CHILD_FIELDS:
+                problem = "not allowed with `saga`, whose own steps have the methods and their options; remove it"
+                violations.add(f"{path}.{name}.{field.name}", problem)
+    if step.action.HasField("saga") or step.compensation.HasField("saga"):
+        _check_step_options(step, path, violations)
+
+
+def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> None:
+    given = {field.name for field, _ in step.ListFields()}
+    if step.action.HasField("saga"):
+        given |= {"on_unknown PARK"} if step.on_unknown == pb.ON_UNKNOWN_PARK else set()
+        for name in sorted(given & {"lookup", "poll", "at_most_once", "settle_delay", "on_unknown PARK"}):
+            problem = f"{name} is not allowed: a child saga starts once, and its outcome is never unknown"
+            violations.add(f"{path}.{name.partition(' ')[0]}", problem)
+        if step.compensation.by_key:
+            violations.add(f"{path}.compensation.by_key", "no participant sees the key of a child; bind the request")
+    if not (step.action.method or step.compensation.method):
+        for name in sorted(given & {"participant", "participant_input", "guarantee"}):
+            violations.add(f"{path}.{name}", "this step calls no method; set it on the steps of the child saga")
+
+
+def check_child_types(definition: pb.SagaDefinition, schema: Schema, violations: ViolationList) -> None:
+    """Report a child of a valid definition that has another, incompatible version of its input or output type."""
+    calls = dict(child_calls(definition))
+    ours = participant_symbols(schema.used_files()) if calls else {}
+    for path, call in calls.items():
+        types = schema.signature(call)
+        names = {each.full_name for root in (types.input_type, types.output_type) for each in reachable_types(root)}
+        theirs = {call.saga.name: participant_symbols(call.saga.descriptors)}
+        for conflict in conflicts(theirs, {name: ours[name] for name in names & ours.keys()}, kind="child saga"):
+            violations.add(f"{path}.saga", f"{conflict}; give both definitions the same descriptors")
+
+
+def awaited_child(step: pb.Step) -> pb.SagaDefinition | None:
+    """Return the saga whose end a step's action waits for, if any."""
+    return step.action.saga if step.action.HasField("saga") and not step.action.detached else None
+
+
+def default_timeout_us(definition: pb.SagaDefinition) -> int:
+    """Return 1 h plus the longest chain of awaited children. The children and each `after` must be resolved."""
+    ends: dict[str, int] = {}
+    for step in definition.steps:
+        own_us = 0 if (child := awaited_child(step)) is None else child.timeout.ToMicroseconds()
+        ends[step.name] = own_us + max((ends[name] for name in step.after), default=0)
+    return min(SAGA_TIMEOUT_US + max(ends.values(), default=0), LONGEST_SAGA_US)
+
+
+def fill_handler(step: pb.Step, path: str, violations: ViolationList) -> None:
+    """Validate the shape of an `on_dead_letter` step, and fill in its name and kind."""
+    for field, _ in step.ListFields():
+        if field.name not in _HANDLER_FIELDS:
+            violations.add(f"{path}.{field.name}", "not allowed: on_dead_letter has only an action")
+    if step.action.HasField("saga") or step.action.detached:
+        violations.add(f"{path}.action", "on_dead_letter cannot be a saga; name a method")
+    if step.kind not in (pb.STEP_KIND_UNSPECIFIED, pb.STEP_KIND_RETRIABLE):
+        violations.add(f"{path}.kind", "on_dead_letter is always retriable; leave the kind out")
+    step.name, step.kind = step.name or "on_dead_letter", pb.STEP_KIND_RETRIABLE

@@ -1,0 +1,218 @@
+"""Registration resolves and pins child sagas, and derives the saga that calls `on_dead_letter`."""
+
+from __future__ import annotations
+
+import pytest
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto
+
+from amends.v1 import saga_definition_pb2 as pb
+from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
+from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
+from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, StepKind
+from amends_coordinator.definitions.catalog import Catalog
+from amends_coordinator.definitions.client_driven import empty_definition, resolve_header
+from amends_coordinator.definitions.compiled import compile_definition
+from amends_coordinator.definitions.explain import explain
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
+from definitions_test.v1 import lodging_pb2
+from tests.support.definitions.samples import (
+    ANNOUNCED,
+    PACKAGE,
+    SERVICE,
+    TRIP,
+    bindings,
+    compiled,
+    definition,
+    intent,
+    registered,
+    saga,
+    stored,
+)
+
+pytestmark = pytest.mark.unit
+
+HOUR_S, DAY_S = 3_600, 86_400
+HEAD = f'name: "tour" input_type: "{PACKAGE}.Trip"'
+UNDO = f'''name: "untrip" input_type: "{PACKAGE}.FindStayRequest"
+steps {{ name: "close" kind: STEP_KIND_RETRIABLE action {{ method: "{SERVICE}/Close" }} }}'''
+GUEST = 'request { bindings { target: "guest" input: "guest" } }'
+TOUR = f'{HEAD} steps {{ name: "go" action {{ saga {{ {TRIP} }} {GUEST} }} compensation {{ saga {{ {UNDO} }} }} }}'
+HANDLER = f'on_dead_letter {{ action {{ method: "{SERVICE}/Everything" }} }}'
+
+
+def nap(timeout_s: int = HOUR_S, sleep_s: int = 1) -> str:
+    return f"""saga {{ name: "nap" input_type: "google.protobuf.Empty" timeout {{ seconds: {timeout_s} }}
+    steps {{ name: "rest" sleep {{ seconds: {sleep_s} }} }} }}"""
+
+
+def step(name: str, action: str, more: str = "kind: STEP_KIND_READ_ONLY") -> str:
+    return f'steps {{ name: "{name}" action {{ {action} }} {more} }}'
+
+
+def faults(written: pb.SagaDefinition, **options) -> dict[str, str]:
+    with pytest.raises(InvalidDefinitionError) as caught:
+        resolve(written, announced=[ANNOUNCED], **options)
+    return {fault.path: fault.description for fault in caught.value.faults}
+
+
+def test_a_child_is_stored_as_if_it_were_registered_alone() -> None:
+    parent, alone = registered(definition(TOUR)), registered(definition(TRIP))
+    assert parent.steps[0].action.saga == alone
+    assert resolve(parent) == parent
+    assert not parent.steps[0].action.method  # An older node cannot compile a call without a method.
+    plan = compile_definition(stored(parent)).plan
+    assert plan.steps[0].action.child.definition == stored(alone)
+    assert (plan.steps[0].action.method, plan.child_call_count, list(plan.calls())) == ("saga:trip", 2, [])
+
+
+def test_a_changed_child_changes_the_version_of_its_parent() -> None:
+    changed = TOUR.replace('name: "tell"', 'name: "notify"')
+    assert registered(definition(changed)).version != registered(definition(TOUR)).version
+
+
+def test_children_and_parents_lend_each_other_descriptors() -> None:
+    from_parent, from_children = definition(TOUR), definition(TOUR)
+    from_parent.descriptors.CopyFrom(ANNOUNCED)
+    for call in (from_children.steps[0].action, from_children.steps[0].compensation):
+        call.saga.descriptors.CopyFrom(ANNOUNCED)
+    assert resolve(from_parent).version == resolve(from_children).version == registered(definition(TOUR)).version
+
+
+def test_a_child_with_an_incompatible_input_type_is_refused() -> None:
+    written = definition(TOUR)
+    written.descriptors.CopyFrom(ANNOUNCED)
+    written.steps[0].compensation.saga.descriptors.CopyFrom(ANNOUNCED)
+    messages = (each for file in written.steps[0].compensation.saga.descriptors.file for each in file.message_type)
+    next(each for each in messages if each.name == "FindStayRequest").field[0].type = FieldDescriptorProto.TYPE_INT32
+    assert "incompatible with child saga 'untrip'" in faults(written)["steps[0].compensation.saga"]
+
+
+def test_a_reference_pins_the_stored_definition_unchanged() -> None:
+    older = registered(definition(TRIP))
+    older.version = "0123456789abcdef"  # Another release resolved it, so resolving it again would change it.
+    written = definition(HEAD + step("go", 'saga { name: "trip" }'))
+    assert resolve(written, registered={("trip", ""): older}).steps[0].action.saga == older
+    assert "there is no definition 'trip'" in faults(written)["steps[0].action.saga"]
+
+
+def test_requests_are_built_from_and_for_children() -> None:
+    tour = compiled(TOUR)
+    assert bindings(registered(definition(TOUR)).steps[0].compensation) == {"booking_id": "step_response go booking_id"}
+    done = intent("go", b"", lodging_pb2.Booked(booking_id="b1").SerializeToString())
+    running = saga(tour, lodging_pb2.Trip(guest="ada", nights=2).SerializeToString(), done)
+    assert tour.bind(running, "go", ACTION) == lodging_pb2.Trip(guest="ada").SerializeToString()
+    undo = lodging_pb2.FindStayRequest(booking_id="b1").SerializeToString()
+    assert tour.bind(running, "go", Direction.COMPENSATION) == undo
+    assert tour.response_type("go", ACTION) == f"{PACKAGE}.Booked"
+    assert tour.response_type("go", Direction.COMPENSATION) == "google.protobuf.Empty"
+
+
+def test_a_detached_child_has_an_empty_response() -> None:
+    tour = compiled(HEAD + step("go", f"saga {{ {TRIP} }} detached: true", "kind: STEP_KIND_RETRIABLE"))
+    assert tour.response_type("go", ACTION) == "google.protobuf.Empty"
+    assert tour.plan.steps[0].action.child.detached
+
+
+def test_a_saga_undoes_a_method_or_earlier_work_and_follows_a_rollback() -> None:
+    text = f"""{HEAD} steps {{ name: "before" undo_only: true compensation {{ {nap()} }} }}
+    {step("book", f'method: "{SERVICE}/Book"', f"compensation {{ saga {{ {UNDO} }} }}")}
+    on_compensated {{ name: "sorry" action {{ {nap()} detached: true }} }}"""
+    plan = compiled(text).plan
+    assert [each.compensation.method for each in plan.steps] == ["saga:nap", "saga:untrip"]
+    assert (plan.steps[1].guarantee, plan.steps[1].compensation.by_key) == (Guarantee.KEY, False)
+    assert plan.on_compensated[0].action.method == "saga:nap"
+    assert "its compensation is a saga" in explain(registered(definition(text))).steps[1].key
+
+
+def test_a_fan_out_of_children_runs_all_items_at_once() -> None:
+    plan = compiled(HEAD + step("go", nap(), 'kind: STEP_KIND_READ_ONLY for_each { input: "wishes" }')).plan
+    assert (plan.steps[0].form.concurrency, plan.child_call_count) == (1_000, 1)
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected_s"),
+    [
+        pytest.param(step("a", nap(DAY_S)) + step("b", nap(DAY_S)), HOUR_S + 2 * DAY_S, id="sequence"),
+        pytest.param(
+            step("a", nap(DAY_S)) + step("b", nap(), "kind: STEP_KIND_READ_ONLY after_none: true"),
+            HOUR_S + DAY_S,
+            id="parallel",
+        ),
+        pytest.param(step("a", nap(), f"compensation {{ {nap(DAY_S)} }}"), 2 * HOUR_S, id="compensation"),
+        pytest.param(step("a", f"{nap(DAY_S)} detached: true", "kind: STEP_KIND_RETRIABLE"), HOUR_S, id="detached"),
+        pytest.param(step("a", nap(366 * DAY_S)), 366 * DAY_S, id="capped"),
+    ],
+)
+def test_the_default_timeout_covers_the_awaited_children(steps: str, expected_s: int) -> None:
+    assert registered(definition(HEAD + steps)).timeout.seconds == expected_s
+
+
+def test_the_sleeps_of_children_count_against_an_explicit_timeout() -> None:
+    first = step("a", nap(DAY_S, sleep_s=2_000))
+    second = step("b", nap(DAY_S, sleep_s=2_000), 'kind: 2 when { step_response { step: "a" } present: true }')
+    head = f"{HEAD} timeout {{ seconds: {HOUR_S} }}"
+    assert registered(definition(head + first)).timeout.seconds == HOUR_S
+    assert "the sleep in the child of b take 1:06:40" in faults(definition(head + first + second))["timeout"]
+
+
+def nested(depth: int) -> pb.SagaDefinition:
+    written = definition(HEAD + 'steps { name: "rest" sleep { seconds: 1 } }')
+    for _ in range(depth):
+        child, written = written, definition(HEAD + step("go", ""))
+        written.steps[0].action.saga.CopyFrom(child)
+    return written
+
+
+def test_depth_is_limited_also_through_a_reference() -> None:
+    deepest = registered(nested(MAX_DEPTH))
+    assert compile_definition(stored(deepest)).plan.child_call_count == MAX_DEPTH
+    by_name = definition(HEAD + step("go", 'saga { name: "tour" }'))
+    for found in (faults(nested(MAX_DEPTH + 1)), faults(by_name, registered={("tour", ""): deepest})):
+        assert found == {"steps": "child sagas nest 9 generations deep; the limit is 8"}
+
+
+def test_the_number_and_size_of_children_are_limited() -> None:
+    wide = pb.SagaDefinition()
+    for _ in range(3):
+        wide = pb.SagaDefinition(steps=[pb.Step(action={"saga": wide}, compensation={"saga": wide})] * 24)
+    assert f"the limit is {MAX_DESCENDANTS}" in faults(wide)["steps"]
+    large = registered(definition(TRIP))
+    large.descriptors.file.add(name="x" * 2_000_000)
+    twice = definition(HEAD + step("a", 'saga { name: "trip" }') + step("b", 'saga { name: "trip" }'))
+    assert "exceed 3000000 bytes" in faults(twice, registered={("trip", ""): large})["steps[1].action.saga"]
+
+
+def test_an_error_in_a_child_has_its_whole_path() -> None:
+    found = faults(definition(TOUR.replace("/Pay", "/Pey")))
+    assert list(found) == ["steps[0].action.saga.steps[1].action.method"]
+
+
+def test_on_dead_letter_is_the_only_step_of_a_derived_saga() -> None:
+    parent = registered(definition(TRIP + HANDLER))
+    assert resolve(parent) == parent
+    assert parent.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_CONTINUE_EXTENDED
+    trip, handler = Catalog().family(stored(parent))
+    assert trip.plan.failure_policy is FailurePolicy.CONTINUE
+    assert (handler.name, handler.input_type) == ("dead-letter::trip", "amends.v1.DeadLetterNotice")
+    assert [(each.name, each.kind) for each in handler.plan.steps] == [("on_dead_letter", StepKind.RETRIABLE)]
+    assert (handler.plan.timeout_us, handler.plan.on_dead_letter) == (30 * DAY_S * 1_000_000, None)
+    notified = saga(handler, DeadLetterNotice(saga_id="trip-7", step="book").SerializeToString())
+    expected = lodging_pb2.EverythingRequest(saga_id="trip-7")
+    assert handler.bind(notified, "on_dead_letter", ACTION) == expected.SerializeToString()
+
+
+def test_a_client_driven_saga_has_on_dead_letter() -> None:
+    header = empty_definition("n" * 64)
+    header.MergeFrom(definition(HANDLER))
+    plan = Catalog().plan(stored(resolve_header(header, [ANNOUNCED])))
+    assert plan.on_dead_letter.name == f"dead-letter::client:{'n' * 64}"
+
+
+def test_the_explanation_covers_children_and_on_dead_letter() -> None:
+    explained = explain(registered(definition(TOUR + HANDLER)))
+    assert explained.steps[0].flow == ("waits for the child saga trip; if that is compensated, the saga rolls back",)
+    assert (explained.steps[0].action.method, explained.steps[0].when_unknown) == ("saga:trip", ())
+    assert [each.name for each in explained.children] == ["trip", "untrip"]
+    assert explained.on_dead_letter.action.fields == ("saga_id = input.saga_id",)
+    alone = explain(registered(definition(TRIP))).warnings
+    assert [each.path for each in explained.warnings] == [f"steps[0].action.saga.{each.path}" for each in alone] != []
