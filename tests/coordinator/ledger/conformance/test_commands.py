@@ -8,7 +8,9 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+from amends_coordinator.core.model.links import Links, Parent
+from amends_coordinator.core.model.saga import Attempt
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, Write, WriteRefusedError
 from tests.support.ledger.commands import entry, parked, put, retried, write
@@ -193,3 +195,17 @@ async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, sta
     assert [(each.state, each.response) for each in found.intents] == [
         (state or IntentState.QUEUED, b"yes" if accepted else response)
     ]
+
+
+async def test_report_of_a_child_is_stored_without_an_audit_entry(ledger: Ledger) -> None:
+    link = Parent(saga_id=SagaId("root"), step=StepName("order.3"), is_awaited=True, room=7)
+    value = await put(ledger, replace(parked("order-1"), links=Links(parent=link)))
+    changed = retried(value, time=after(9))
+    *others, call = changed.intents
+    call = replace(call, attempts=(Attempt(number=1, node=NODE, start_time=after(9), child_id=SagaId("order-1~a")),))
+    changed = replace(changed, intents=(*others, call), links=Links(parent=link, reported="why", notified=1))
+    assert await ledger.append_command(write(changed, 2), None) == 3
+    assert await ledger.load(SAGA) == stored(changed, 3)
+    assert (await ledger.list_audit_entries(SAGA, limit=10, before=None)).entries == ()
+    with pytest.raises(SupersededError):
+        await ledger.append_command(write(changed, 2), None)

@@ -1,0 +1,213 @@
+"""Child sagas and dead letter handlers on real engines that share an in-memory ledger, in virtual time."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from amends import Retry, Saga
+from amends_coordinator.core.model.states import ACTION, IntentState, SagaState
+from amends_coordinator.core.tracing import attempt_span_id, trace_of
+from amends_coordinator.ports.engine import StartRequest
+from amends_coordinator.ports.ledger import LedgerUnavailableError
+from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
+from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
+from tests.coordinator.engine.test_cluster import ACTOR, in_cluster, takes
+from tests.support.engine.rig import REFUSED, stored, succeed
+from tests.support.scenarios.sagas import Do, Undo, steps
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+def parent(*, sleep=None, handler=False):
+    child = Saga("child", input=ScenarioInput, output=ScenarioOutput, timeout=timedelta(days=3))
+    inner = child.step("inner", Do(name="inner"), timeout=timedelta(minutes=1))
+    inner.compensated_by(Undo(name="inner"), by_key=True, retry=Retry(maximum_refusal_count=1))
+    if sleep is not None:
+        child.sleep("pause", sleep)
+    child.output(ScenarioOutput)(effect_id=inner.response.effect_id)
+    if handler:
+        child.on_dead_letter(Do(name="page"))
+    saga = Saga("parent", input=ScenarioInput, output=ScenarioOutput)
+    saga.step("first", Do(name="first")).compensated_by(Undo(name="first"), by_key=True)
+    kid = saga.step("kid", child(saga.input))
+    kid.compensated_by(Undo(effect_id=kid.response.effect_id))
+    saga.output(ScenarioOutput)(effect_id=kid.response.effect_id)
+    return saga
+
+
+async def start(node, saga=None, saga_id="s"):
+    definition = await node.ledger.put_definition(stored(saga or parent()))
+    await node.engine.start(StartRequest(saga_id=saga_id, definition=definition, input=b""))
+
+
+def refuses_undo_of_inner(request):
+    return asyncio.sleep(0, REFUSED) if request.key.endswith("inner/compensation") else succeed(request)
+
+
+def fail(ledger, method, when, *, after=False):
+    """Make a ledger method fail while `when` holds for its first argument, before or after it takes effect."""
+    original = getattr(ledger, method)
+
+    async def failing(first, *rest):
+        fails = when(first)
+        result = await original(first, *rest) if after or not fails else None
+        if fails:
+            raise LedgerUnavailableError("injected")
+        return result
+
+    setattr(ledger, method, failing)
+
+
+@in_cluster
+async def test_waiting_parent_is_neither_loaded_nor_written(cluster):
+    node = await cluster.add(sweep_interval_s=600, heartbeat_interval_s=600, lease_ttl_s=3_000)
+    await start(node, parent(sleep=timedelta(days=2)))
+    await asyncio.sleep(1)
+    version = cluster.store.records["s"].stored.version
+    await asyncio.sleep(timedelta(days=1.9).total_seconds())
+    assert (node.running_sagas, cluster.store.records["s"].stored.version) == (0, version)
+    await asyncio.sleep(timedelta(days=0.2).total_seconds())
+    assert (cluster.saga().state, cluster.saga().output) == (COMMITTED, cluster.saga("s~kid").output)
+    assert cluster.saga("s~kid").due_time is None
+
+
+@in_cluster
+async def test_parents_leave_the_memory_to_their_children(cluster):
+    """L2."""
+    node = await cluster.add(takes(0.1), max_running_sagas=2, idle_unload_s=10**6)
+    await asyncio.gather(*(start(node, saga_id=f"s{number}") for number in range(20)))
+    await asyncio.sleep(120)
+    assert {each.stored.saga.state for each in cluster.store.records.values()} == {COMMITTED}
+
+
+@in_cluster
+async def test_child_that_ends_on_another_node_wakes_its_parent(cluster):
+    first = await cluster.add()
+    await start(first, parent(sleep=timedelta(minutes=2)))
+    await asyncio.sleep(1)
+    await cluster.add()
+    first.ledger.is_down = True
+    await asyncio.sleep(130)
+    assert cluster.saga().state is COMMITTED
+
+
+@pytest.mark.parametrize("after", [False, True])
+@in_cluster
+async def test_child_starts_once_through_ledger_errors(cluster, after):
+    """S9."""
+    node, tries = await cluster.add(), iter(range(100))
+    fail(node.ledger, "start", lambda new: new.saga.id != "s" and next(tries) < 3, after=after)
+    await start(node)
+    await asyncio.sleep(60)
+    assert (cluster.saga().state, list(cluster.store.records)) == (COMMITTED, ["s", "s~kid"])
+    assert node.participants.sides("s~kid") == ["inner/action#1"]
+
+
+@in_cluster
+async def test_rollback_seals_a_child_whose_start_is_in_doubt(cluster):
+    """S4."""
+    node = await cluster.add()
+    fail(node.ledger, "start", lambda new: new.saga.id != "s" and not new.saga.abort_requested)
+    await start(node)
+    await asyncio.sleep(5)
+    await node.engine.commands.abort("s", ACTOR)
+    await asyncio.sleep(5)
+    assert (cluster.saga().state, cluster.saga("s~kid").state) == (COMPENSATED, COMPENSATED)
+    assert node.participants.sides("s~kid") == []
+
+
+@in_cluster
+async def test_unrelated_saga_with_the_id_is_left_alone(cluster):
+    node = await cluster.add()
+    await start(node, steps("a"), saga_id="s~kid")
+    await start(node)
+    await asyncio.sleep(10)
+    assert (cluster.saga().state, cluster.saga().intent("kid", ACTION).child_id) == (COMMITTED, "s~kid-2")
+    assert node.participants.sides("s~kid-2") == ["inner/action#1"]
+
+
+@in_cluster
+async def test_long_ids_give_distinct_children_within_the_limit(cluster):
+    node, ids = await cluster.add(), ["s" * 127 + end for end in "ab"]
+    for saga_id in ids:
+        await start(node, saga_id=saga_id)
+    await asyncio.sleep(10)
+    children = {cluster.saga(saga_id).intent("kid", ACTION).child_id for saga_id in ids}
+    assert [(len(each), cluster.saga(each).state) for each in children] == [(128, COMMITTED)] * 2
+
+
+@in_cluster
+async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
+    node, outage = await cluster.add(takes(1), retention_s=5), [True]
+    fail(node.ledger, "append_command", lambda _: outage)
+    await start(node)
+    await asyncio.sleep(60)
+    assert (cluster.saga("s~kid").state, cluster.store.records["s~kid"].stored.purged) == (COMMITTED, None)
+    output = cluster.saga("s~kid").output
+    outage.clear()
+    assert (await node.end("s")).saga.output == output != b""
+    await asyncio.sleep(60)
+    assert cluster.store.records["s~kid"].stored.purged is not None
+
+
+@in_cluster
+async def test_hold_on_the_parent_keeps_its_child_from_starting(cluster):
+    node, key = await cluster.add(takes(1)), HoldKey(HoldScope.DEFINITION, "parent")
+    await start(node)
+    await asyncio.sleep(0.5)
+    await node.engine.commands.place_hold(key, ACTOR)
+    await asyncio.sleep(120)
+    assert list(cluster.store.records) == ["s"]
+    await node.engine.commands.release_hold(key, ACTOR)
+    assert (await node.end("s")).saga.state is COMMITTED
+
+
+@in_cluster
+async def test_child_continues_the_trace_of_its_parents_attempt(cluster):
+    node = await cluster.add(trace_ratio=1.0)
+    await start(node)
+    saga = (await node.end("s")).saga
+    trace = trace_of(cluster.saga("s~kid"), ratio=1.0)
+    assert trace.trace_id == trace_of(saga, ratio=1.0).trace_id
+    assert trace.parent_span_id == attempt_span_id(saga, "kid", ACTION, 1)
+
+
+@in_cluster
+async def test_parent_names_the_dead_letter_and_continues_after_the_repair(cluster):
+    """S5: the step before the child is undone last."""
+    node = await cluster.add(refuses_undo_of_inner)
+    await start(node, parent(sleep=timedelta(days=2)))
+    await asyncio.sleep(1)
+    await node.engine.commands.abort("s", ACTOR)
+    await asyncio.sleep(600)
+    call, (letter,) = cluster.saga().intent("kid", ACTION), cluster.saga("s~kid").dead_letters
+    assert (cluster.saga().state, call.state) == (SagaState.COMPENSATING, IntentState.WAITING)
+    assert letter.id in call.last_error
+    assert node.participants.sides("s") == ["first/action#1"]
+    node.participants.answer = succeed
+    await node.engine.commands.retry(letter.id, ACTOR, forced=False)
+    assert (await node.end("s")).saga.state is COMPENSATED
+    assert node.participants.sides("s") == ["first/action#1", "first/compensation#1"]
+
+
+@in_cluster
+async def test_handler_is_called_once_although_its_node_dies_first(cluster):
+    first = await cluster.add(refuses_undo_of_inner)
+    await start(first, parent(sleep=timedelta(days=2), handler=True))
+    await asyncio.sleep(1)
+    fail(first.ledger, "start", lambda _: True)
+    await first.engine.commands.abort("s~kid", ACTOR)
+    await asyncio.sleep(20)
+    first.ledger.is_down = True
+    second = await cluster.add()
+    await asyncio.sleep(600)
+    assert [call.key for call in second.participants.calls] == ["s~kid~dead-letter-1/on_dead_letter/action"]
+    assert (cluster.saga("s~kid").state, cluster.saga("s~kid").due_time) == (SagaState.COMPENSATION_FAILED, None)
