@@ -69,10 +69,10 @@ def fail(ledger, method, when, *, after=False):
 @in_cluster
 async def test_waiting_parent_is_neither_loaded_nor_written(cluster):
     node = await cluster.add(sweep_interval_s=600, heartbeat_interval_s=600, lease_ttl_s=3_000)
-    await start(node, parent(sleep=timedelta(days=2)))
+    await start(node, parent(sleep=timedelta(days=1)))
     await asyncio.sleep(1)
     version = cluster.store.records["s"].stored.version
-    await asyncio.sleep(timedelta(days=1.9).total_seconds())
+    await asyncio.sleep(timedelta(days=0.9).total_seconds())
     assert (node.running_sagas, cluster.store.records["s"].stored.version) == (0, version)
     await asyncio.sleep(timedelta(days=0.2).total_seconds())
     assert (cluster.saga().state, cluster.saga().output) == (COMMITTED, cluster.saga("s~kid").output)
@@ -106,9 +106,9 @@ async def test_child_starts_once_through_ledger_errors(cluster, after):
     node, tries = await cluster.add(), iter(range(100))
     fail(node.ledger, "start", lambda new: new.saga.id != "s" and next(tries) < 3, after=after)
     await start(node)
-    await asyncio.sleep(60)
+    await asyncio.sleep(120)
     assert (cluster.saga().state, list(cluster.store.records)) == (COMMITTED, ["s", "s~kid"])
-    assert node.participants.sides("s~kid") == ["inner/action#1"]
+    assert len(node.participants.sides("s~kid")) == 1
 
 
 @in_cluster

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.client import ClientSession
 from amends_coordinator.core.model.ids import Instant, StepName
+from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.ledger.sql import encode, schema
@@ -45,7 +46,7 @@ def test_partial_saga_update_loses_no_change(name: str) -> None:
     """S11: a partial update is used only if the other columns are unchanged."""
     before = replace(saga("order-1"), updated_time=after(1), progress_time=after(1), deadline_time=after(1))
     session = ClientSession(token="t", idle_timeout_us=1, active_time=after(1), node=NODE)
-    change = {name: getattr(replace(full("order-1"), client=session), name)}
+    change = {name: getattr(replace(full("order-1"), client=session, links=Links()), name)}
     later = replace(before, **change)
     assert later != before
     assert encode.progress_only(before, later) is (rest_of_row(before) == rest_of_row(later))
