@@ -44,7 +44,7 @@ async def children(trial: Trial, count: int) -> None:
                 await handle.abort("as requested")
             for index in range(0 if operation == "abort" else count):
                 await trial.client.signal(f"{handle.saga_id}~child.{index}", approval, Done())
-            end = await handle.result()
+            end = await handle.wait()
             await until(trial, UNFINISHED, 0)
         assert isinstance(end, Compensated if operation == "abort" else Committed), end
 
