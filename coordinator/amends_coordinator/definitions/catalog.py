@@ -64,13 +64,13 @@ class Catalog:
         """Return a definition's plan, or raise `DescriptorError`."""
         return self.compiled(stored).plan
 
-    def family(self, stored: StoredDefinition) -> list[CompiledDefinition]:
-        """Compile a definition, then each one that its sagas may start, at any depth. Raises `DescriptorError`."""
-        found: dict[tuple[str, DefinitionVersion], CompiledDefinition] = {}
+    def family(self, stored: StoredDefinition) -> list[StoredDefinition]:
+        """Return a definition, then each one that its sagas may start, at any depth. Raises `DescriptorError`."""
+        found: dict[tuple[str, DefinitionVersion], StoredDefinition] = {}
         pending = [stored]
         for each in pending:  # the list grows
             if (each.name, each.version) not in found:
-                plan = found.setdefault((each.name, each.version), self.compiled(each)).plan
+                plan = self.plan(found.setdefault((each.name, each.version), each))
                 steps = [step.declared for step in plan.by_name.values()] if plan.child_call_count else []
                 calls = (call for step in steps for call in (step.action, step.compensation))
                 pending += (call.child.definition for call in calls if call and call.child)

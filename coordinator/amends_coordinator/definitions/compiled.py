@@ -195,7 +195,7 @@ class CompiledDefinition:
         for name, field in self._input_sleeps.items():
             step, payloads, path = (
                 self.plan.by_name[name],
-                Payloads(value, lambda *_: None),
+                Payloads(value, lambda _step, _direction: None),
                 f"input.{field}".rstrip("."),
             )
             assert isinstance(step.form, SleepPlan)

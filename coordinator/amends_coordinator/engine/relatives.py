@@ -94,6 +94,7 @@ class Relatives:
             span_id = attempt_span_id(parent, *call.key, call.attempt)
             request = self._request(parent, link, call.child_id, plan.definition, call.request, span_id=span_id)
             request = replace(request, input=await self._complete_input(request, plan))
+            self._check_participants(request)
             if cause:  # The aborted row keeps out an earlier start whose commit is still under way.
                 request = replace(request, abort=abort_failure(cause, self._context.clock.now()))
             await self._store(plan.definition)
@@ -119,6 +120,15 @@ class Relatives:
             saga_id=request.saga_id or "", payload=value, metadata=request.metadata, traceparent=request.traceparent
         )
         return compiled.canonical_input(compiled.input_type, await self._runner.build(request.definition, sent))
+
+    def _check_participants(self, request: StartRequest) -> None:
+        """Refuse an input that selects another team's participant. No caller's grants are known here to allow one."""
+        compiled = self._catalog.compiled(request.definition)
+        for name in sorted(compiled.chosen_participants(request.input)):
+            wanted = {call.method.partition("/")[0] for call in compiled.plan.calls()}
+            found = self._context.directory.possible_services(name, wanted)
+            if found is not None and found.isdisjoint(wanted):
+                raise PayloadError(f"it selects a participant that serves no service of {compiled.name}")
 
     async def deliver(self, saga: Saga) -> Links | None:
         """Deliver what a saga owes. Return its new links, or None if nothing could be delivered."""

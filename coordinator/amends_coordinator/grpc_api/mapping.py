@@ -113,6 +113,8 @@ def write_summary(
         _write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
         message.purged = True
+    if saga.links is not None and (parent := saga.links.parent) is not None:
+        message.parent_saga_id, message.parent_step = parent.saga_id, parent.step
     if saga.metadata:
         message.metadata.update(saga.metadata)
     if saga.labels:
@@ -233,11 +235,13 @@ def intent_message(
         resolution=saga_pb2.RESOLUTION_UNSPECIFIED if intent.resolution is None else _RESOLUTIONS[intent.resolution],
         resolved_by=intent.resolved_by,
         participant=intent.participant,
+        child_saga_id=intent.child_id,
     )
     if isinstance(stored.saga.plan, ClientPlan):
         message.template_version = stored.saga.plan.added[intent.step].template.version
     elif isinstance(form := stored.saga.plan.by_name[intent.step].form, SleepPlan):
-        message.sleep_duration.FromMicroseconds(form.duration_us)
+        elapsed_us = (intent.next_attempt_time or intent.updated_time) - intent.created_time
+        message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
     if intent.attempt and not intent.by_client:  # zero attempts means that the request could not be built
         request_type = definition.request_type(intent.step, intent.direction)
         _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))

@@ -9,7 +9,7 @@ from amends_coordinator.core.model.ids import IdempotencyKey, Instant, Metadata,
 from amends_coordinator.core.model.states import Direction, StepKind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.ports.ledger import InstanceRow
@@ -100,6 +100,10 @@ class Directory(Protocol):
 
     def may_serve(self, participant: str, service: str) -> bool:
         """Whether a participant serves `service` or did when last seen. True for an unknown participant."""
+        ...
+
+    def possible_services(self, participant: str, wanted: Iterable[str]) -> frozenset[str] | None:
+        """Return a participant's services and the `wanted` ones that it may serve, or None if the name is free."""
         ...
 
     def instances(self, *, service: str, participant: str) -> Sequence[InstanceRow]:

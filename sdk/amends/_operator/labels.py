@@ -8,6 +8,10 @@ def is_sleep(intent: Intent) -> bool:
     return intent.HasField("sleep_duration")
 
 
+def awaits_child(intent: Intent) -> bool:
+    return intent.state == Intent.STATE_WAITING and bool(intent.child_saga_id)
+
+
 def intent_state(intent: Intent) -> str:
     """Return an intent's state without its prefix, or "SLEEPING" for a sleep that is under way."""
     is_sleeping = intent.state == Intent.STATE_WAITING and is_sleep(intent)
@@ -30,5 +34,7 @@ def due_label(intent: Intent, *, short: bool = False) -> str:
 
 
 def work_label(intent: Intent) -> str:
-    """Return the method that an intent calls, or the length of its sleep."""
+    """Return the method that an intent calls, its child saga, or the length of its sleep."""
+    if intent.child_saga_id:
+        return f"{intent.method}  child {intent.child_saga_id}"
     return f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})" if is_sleep(intent) else intent.method

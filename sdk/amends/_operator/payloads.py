@@ -94,11 +94,17 @@ def read_payload(argument: str, option: str) -> Json:
 
 
 def pack_payload(
-    definition: SagaDefinition, value: Json, *, response_of: str = "", request_of: str = "", signal: str = ""
+    definition: SagaDefinition,
+    value: Json,
+    *,
+    response_of: str = "",
+    request_of: str = "",
+    signal: str = "",
+    response_type: str = "",
 ) -> Any:
-    """Convert decoded JSON to the saga's input, a method's response or request, or a step's signal."""
-    pool, option = pool_of(definition), "--response" if response_of or request_of else "--input"
-    name = (response_of or request_of).replace("/", ".") or definition.input_type
+    """Convert decoded JSON to the saga's input, a method's response or request, a step's signal, or a given type."""
+    pool, option = pool_of(definition), "--response" if response_of or request_of or response_type else "--input"
+    name = (response_of or request_of).replace("/", ".") or response_type or definition.input_type
     if signal:
         types = {step.name: step.signal.message_type for step in definition.steps if form_of(step) is Form.SIGNAL}
         if any(step.name == signal and form_of(step) is Form.SLEEP for step in definition.steps):
@@ -140,6 +146,10 @@ async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: J
     definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
     if saga.client_driven and not letter.method:  # an effect's response is the request of its compensation
         return pack_payload(definition, value, request_of=definition.steps[0].compensation.method)
+    for step in (*definition.steps, *definition.on_compensated):
+        if step.name == letter.step.partition(".")[0] and step.action.HasField("saga"):
+            output_type = "" if step.action.detached else step.action.saga.output_type
+            return pack_payload(definition, value, response_type=output_type or "google.protobuf.Empty")
     return pack_payload(definition, value, response_of=letter.method)
 
 

@@ -13,6 +13,7 @@ from fnmatch import fnmatchcase
 from hashlib import blake2b
 from typing import TYPE_CHECKING, TypeVar
 
+from amends._operator.labels import awaits_child
 from amends._shared.inputs import clean
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 
@@ -161,8 +162,9 @@ def _matches(step: str, patterns: Iterable[str]) -> bool:
 
 
 def has_failed(intent: Intent) -> bool:
-    """Return whether a call failed, or is being retried."""
-    return intent.state in _FAILED or (intent.state == Intent.STATE_PENDING and bool(intent.last_error))
+    """Return whether a call failed, is being retried, or waits for a child that needs an operator."""
+    is_open = intent.state == Intent.STATE_PENDING or awaits_child(intent)
+    return intent.state in _FAILED or (is_open and bool(intent.last_error))
 
 
 def letter_examples(letters: Sequence[DeadLetter]) -> list[DeadLetter]:

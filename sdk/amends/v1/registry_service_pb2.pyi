@@ -617,7 +617,9 @@ class Incompatibility(_message.Message):
     definition_name: _builtins.str
     """The name of the sagas' definition."""
     step: _builtins.str
-    """The step's name. For client-driven sagas, the method that it calls. Empty: the finding is about the output."""
+    """The step's name. For client-driven sagas, the method that it calls. Empty: the finding is about the output.
+    "ship/charge" is the step "charge" of the child saga that the step "ship" has not started yet.
+    """
     field: _builtins.str
     """"Class.field", or the class whose validators have changed. Empty: the code lacks a method or the signal of the
     step, or has another type for a whole message.

@@ -709,7 +709,9 @@ class Intent(_message.Message):
 
     @_builtins.property
     def sleep_duration(self) -> _duration_pb2.Duration:
-        """Set if the step is a sleep: how long it sleeps."""
+        """Set if the step is a sleep: how long it sleeps. If the saga's data gives the time, this counts from the intent's
+        creation to the planned end or, once the sleep is over, to the actual end.
+        """
 
     def __init__(
         self,

@@ -191,7 +191,7 @@ def test_on_dead_letter_is_the_only_step_of_a_derived_saga() -> None:
     parent = registered(definition(TRIP + HANDLER))
     assert resolve(parent) == parent
     assert parent.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_CONTINUE_EXTENDED
-    trip, handler = Catalog().family(stored(parent))
+    trip, handler = map(compile_definition, Catalog().family(stored(parent)))
     assert trip.plan.failure_policy is FailurePolicy.CONTINUE
     assert (handler.name, handler.input_type) == ("dead-letter::trip", "amends.v1.DeadLetterNotice")
     assert [(each.name, each.kind) for each in handler.plan.steps] == [("on_dead_letter", StepKind.RETRIABLE)]

@@ -18,6 +18,7 @@ from amends.v1.registry_service_pb2 import (
     RegisterParticipantRequest,
 )
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends.v1.saga_pb2 import Intent
 from amends_coordinator import bootstrap
 from amends_coordinator.ledger.factory import dialect_of
 from amends_coordinator.ledger.sql.migrate import upgrade_database
@@ -35,6 +36,17 @@ class Orders:
 many = Saga("many", input=Orders)
 many.for_each("charge", many.input.orders, lambda order: charge(order))
 many.wait_for("approval", Line, timeout=timedelta(minutes=10))
+"""
+FAMILY = """
+from amends import DeadLetterNotice
+
+@till.step
+def page(notice: DeadLetterNotice) -> None: ...
+
+outer = Saga("outer", input=Order)
+outer.wait_for("approval", Line, timeout=timedelta(minutes=10))
+outer.step("buy", saga(outer.input), compensation=ship.bind(Line)(sku="back", size=2))
+outer.on_dead_letter(page)
 """
 ORIGINAL = {
     "order": 'currency: str = "EUR"',
@@ -93,6 +105,26 @@ def url(request, tmp_path):
         upgrade_database(dialect_of(url := f"sqlite:///{tmp_path}/sagas.db"))
         return url
     return "memory:" if request.param == "memory" else request.getfixturevalue("postgres_ledger")
+
+
+async def test_findings_cover_children_that_have_not_started_and_on_dead_letter():
+    old = version(**ORIGINAL, more=FAMILY).module
+    async with coordinator("memory:") as address, SagaClient(address) as client, serving(address, old):
+        await client.start(old.outer, old.Order(), saga_id="outer")
+        assert await findings(address, old, more=FAMILY) == set()
+        assert await findings(address, old, more=FAMILY, order="") == {"outer charge Order.currency 1"}
+        async with client.open(name="cart", idle_timeout=timedelta(minutes=10), on_dead_letter=old.page) as cart:
+            await cart.call("any_name", old.ship(old.Line()), read_only=True)
+            cart.detach()
+        assert await findings(address, old) == {"outer on_dead_letter  1", "client:cart on_dead_letter  1"}
+
+        await client.signal("outer", "approval", old.Line())
+        async with asyncio.timeout(60):
+            while (await client.get("outer")).intents[-1].state != Intent.STATE_WAITING:
+                await pause()
+        assert await findings(address, old, more=FAMILY, order="") == {"order charge Order.currency 1"}
+        # The child may still commit, and its parent may then have to undo it.
+        assert "outer buy Line.size 1" in await findings(address, old, line=VALIDATOR.format("x"))
 
 
 async def test_findings_count_the_sagas_that_may_still_make_a_call(url, caplog):

@@ -103,8 +103,9 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
 
 def check_child_types(definition: pb.SagaDefinition, schema: Schema, violations: ViolationList) -> None:
     """Report a child of a valid definition that has another, incompatible version of its input or output type."""
-    calls = dict(child_calls(definition))
-    ours = participant_symbols(schema.used_files()) if calls else {}
+    if not (calls := dict(child_calls(definition))):
+        return
+    ours = participant_symbols(schema.used_files())
     for path, call in calls.items():
         types = schema.signature(call)
         names = {each.full_name for root in (types.input_type, types.output_type) for each in reachable_types(root)}

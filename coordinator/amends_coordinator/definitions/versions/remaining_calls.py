@@ -36,14 +36,14 @@ def remaining_calls(
 ) -> Iterator[RemainingCall]:
     """Yield the calls of the sagas' definition, or of one `template` of client-driven sagas.
 
-    `builders` has the method that builds each step's signal, if any.
+    `builders` has the method that builds each step's signal, if any. A call that is a saga has not started its child.
     """
     steps = {step.name: step for step in (*definition.steps, *definition.on_compensated)}
     begun = sorted(each for each in sagas.steps if each.template == template and each.step.rstrip(".") in steps)
     later = () if template else sorted(steps.keys() - {each.step for each in begun})
     cleanups = {step.name for step in definition.on_compensated}
     answered = {each.step.rstrip(".") for each in begun if each.action in ANSWERED}
-    unanswered = frozenset(name for name, step in steps.items() if step.action.method) - answered
+    unanswered = frozenset(name for name, step in steps.items() if step.HasField("action")) - answered
     is_running = sagas.state is SagaState.RUNNING
     # The point of no return is passed before the pivot is called, and the pivot may still be rejected.
     awaits_pivot = any(steps[name].kind == pb.STEP_KIND_PIVOT for name in unanswered)
@@ -56,10 +56,13 @@ def remaining_calls(
         will_run = each.action in _BEGUN or (each.action in _OPEN and (not commits if is_cleanup else is_running))
         is_fan_out = step.HasField("for_each") and each.step == step.name  # only its items are undone
         has_effect = will_run or (each.action in _MAY_HAVE_HAPPENED and not is_fan_out)
+        # A child that has started is an unfinished saga of its own. It may commit even if its parent rolls back.
+        awaits_child = step.action.HasField("saga") and each.action == IntentState.WAITING and not is_fan_out
+        owes_undo = each.compensation in _OPEN and each.compensation != IntentState.WAITING
         is_needed = {
-            Direction.ACTION: will_run,
+            Direction.ACTION: will_run and not awaits_child,
             Direction.LOOKUP: will_run or (each.action == IntentState.UNKNOWN and not each.compensation),
-            Direction.COMPENSATION: has_effect and each.compensation in _OPEN and not commits,
+            Direction.COMPENSATION: (has_effect or awaits_child) and owes_undo and not commits,
         }
         yield from (RemainingCall(step, way, call, unanswered) for way, call in calls_of(step) if is_needed[way])
         if will_run and step.name in builders:  # Like a lookup, it supplies the step's response.

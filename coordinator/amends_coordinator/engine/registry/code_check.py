@@ -9,22 +9,24 @@ from typing import TYPE_CHECKING
 
 from amends._shared.threads import to_thread
 from amends.v1.registry_service_pb2 import Incompatibility
+from amends.v1.saga_definition_pb2 import Call, Step
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.progress import SagaProgress
+from amends_coordinator.core.model.states import Direction, SagaState
 from amends_coordinator.definitions.client_driven import EFFECT_METHOD
 from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.versions.client_problems import declared_problems, resume_problems
 from amends_coordinator.definitions.versions.problems import call_problems
-from amends_coordinator.definitions.versions.remaining_calls import remaining_calls
+from amends_coordinator.definitions.versions.remaining_calls import RemainingCall, remaining_calls
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from amends.v1.saga_definition_pb2 import SagaDefinition
-    from amends_coordinator.core.model.progress import SagaProgress
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.definitions.versions.client_problems import DeclaredSaga
@@ -84,8 +86,9 @@ class CodeCheck:
         for name, version in {key for sagas in counts for key in _definitions_of(sagas)}:
             with suppress(UnreadableDefinitionError, DescriptorError):  # no code can run these sagas
                 if (stored := await ledger.get_definition(name, DefinitionVersion(version))) is not None:
-                    compiled = await to_thread(catalog.compiled, stored)
-                    self._definitions[name, version] = parse_definition(stored), compiled
+                    for each in await to_thread(catalog.family, stored):
+                        compiled = await to_thread(catalog.compiled, each)
+                        self._definitions[each.name, each.version] = parse_definition(each), compiled
         return await to_thread(self._findings, counts)
 
     def _findings(self, counts: Mapping[SagaProgress, int]) -> list[Incompatibility]:
@@ -100,9 +103,19 @@ class CodeCheck:
             texts.update({place: min(text, texts.get(place, text)) for place, text in found.items()})
         return [_finding(*place, totals[place], texts[place]) for place in sorted(totals)]
 
-    def _problems_of(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
+    def _problems_of(
+        self, sagas: SagaProgress, key: tuple[str, str], *, builds_input: bool = False
+    ) -> Iterator[tuple[str, Problem]]:
         (definition, compiled), template = self._definitions[key], key[1] if key[0] == TEMPLATE_NAME else ""
-        for each in remaining_calls(sagas, definition, template, compiled.payload_builders):
+        if (handler := compiled.plan.on_dead_letter) is not None:
+            yield from self._problems_of(_unstarted(handler, sagas), (handler.name, handler.version))
+        calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders))
+        if builds_input and (builder := compiled.payload_builders.get("")):
+            calls.append(RemainingCall(Step(name="(input)"), Direction.LOOKUP, Call(method=builder), frozenset()))
+        for each in calls:
+            if each.call.HasField("saga"):
+                yield from self._child_problems(sagas, each)
+                continue
             if not self._answers_for(each.call.method, each.step.participant):
                 continue
             place = key, each.step.name, each.direction, sagas.period
@@ -116,6 +129,14 @@ class CodeCheck:
                 source = compiled.plan.by_name[StepName(problem.source)] if problem.source in each.unanswered else None
                 if source is None or source.declared.action.method not in self._code.methods:
                     yield each.call.method if template else each.step.name, problem
+
+    def _child_problems(self, parents: SagaProgress, call: RemainingCall) -> Iterator[tuple[str, Problem]]:
+        """Compare the code with a child that has not started. Only its parent reads its output."""
+        child, key = _unstarted(call.call.saga, parents), (call.call.saga.name, call.call.saga.version)
+        problems = self._problems_of(child, key, builds_input=not call.call.request.forwards_message)
+        for step, problem in chain(problems, self._client_problems(child, key)):
+            if step:
+                yield f"{call.step.name}/{step}", problem
 
     def _client_problems(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
         if sagas.state is not SagaState.RUNNING:  # A saga that rolls back needs nothing more from its client.
@@ -144,7 +165,12 @@ class CodeCheck:
 
 
 def _definitions_of(sagas: SagaProgress) -> set[tuple[str, str]]:
-    return {(TEMPLATE_NAME, each.template) for each in sagas.steps if each.template} or {(sagas.name, sagas.version)}
+    return {(TEMPLATE_NAME, each.template) for each in sagas.steps if each.template} | {(sagas.name, sagas.version)}
+
+
+def _unstarted(definition: StoredDefinition | SagaDefinition, starters: SagaProgress) -> SagaProgress:
+    version = DefinitionVersion(definition.version)
+    return SagaProgress(definition.name, version, SagaState.RUNNING, False, starters.period, frozenset())
 
 
 def _finding(name: str, step: str, field: str, count: int, text: str) -> Incompatibility:

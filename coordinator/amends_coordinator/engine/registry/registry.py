@@ -261,7 +261,7 @@ class Registry:
         return self._known.services(participant) if is_live else frozenset()
 
     def possible_services(self, participant: str, wanted: Iterable[str]) -> frozenset[str] | None:
-        """Return a participant's services and the `wanted` ones that it may serve, or None if the name is free."""
+        """See `Directory.possible_services`."""
         grants, served = self._grants, self._services_of(participant)
         if grants is None or not (served or grants.reserves(participant)):
             return None

@@ -161,7 +161,7 @@ def _parsed(stored: StoredDefinition) -> SagaDefinition:
 
 def _services(definition: SagaDefinition) -> frozenset[str]:
     steps = (*definition.steps, *definition.on_compensated)
-    return frozenset(call.method.partition("/")[0] for step in steps for _, call in calls_of(step))
+    return frozenset(call.method.partition("/")[0] for step in steps for _, call in calls_of(step) if call.method)
 
 
 def _source(stored: StoredDefinition) -> tuple[str, TypeSource]:

@@ -242,8 +242,11 @@ async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, 
     if principal.is_granted("definitions", saga.plan.name):
         if saga.client is not None:  # it may drive the saga, which returns the same response
             return
-        method = saga.plan.by_name[step].action.method
-        if method and principal.is_granted("calls", method.partition("/")[0]):
+        call = saga.plan.by_name[step].action
+        if call.child is not None:  # it may start the child, which returns the same output
+            if principal.is_granted("definitions", call.child.definition.name):
+                return
+        elif call.method and principal.is_granted("calls", call.method.partition("/")[0]):
             return
     if not may_be_masked(definition.response_type(step, ACTION), definition.schema_of(step)):
         return

@@ -18,6 +18,7 @@ from amends._console.pages.registry import offline_participants
 from amends._console.visit import Visit
 from amends._operator.errors import CommandError
 from amends._operator.filters import saga_filters
+from amends._operator.labels import awaits_child
 from amends._operator.payloads import SagaEncoder
 from amends._operator.summary import Summary, excerpt, selected_steps, summarize
 from amends._operator.timeline import Timeline, timeline
@@ -94,6 +95,7 @@ async def saga_detail(visit: Visit) -> Response:
         audit=audit,
         offline=offline,
         pending=pending,
+        children=sorted(filter(awaits_child, saga.intents), key=lambda each: not each.last_error),
         holds=[hold for hold in holds if any(covers(hold, saga, intent) for intent in pending)],
         signals=[step.name for step in definition.steps if form_of(step) is Form.SIGNAL and step.name not in settled],
         summary=summary,

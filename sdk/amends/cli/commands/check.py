@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from copy import deepcopy
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -10,6 +11,7 @@ import typer
 from amends._definition.payloads.declarations import payload_classes
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
+from amends._shared.child_sagas import child_calls, is_reference
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import Candidate, candidates
@@ -21,10 +23,15 @@ from amends.participant._code_check import CHECK_TIMEOUT_S, add_declared_sagas, 
 from amends.participant._dispatch.services import descriptors_of
 from amends.participant._dry_import import dry_import
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from amends.participant._dispatch.services import ServedService
     from amends.v1.saga_definition_pb2 import SagaDefinition
+
+    Registered = Mapping[tuple[str, str], SagaDefinition]
 
 Targets = Annotated[
     list[str],
@@ -66,7 +73,8 @@ def check(
         raise CommandError("--participant needs --against.", exit_code=USAGE)
     services: list[ServedService] | None = None if against is None else []
     with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
-        found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include), services)]
+        given = list(candidates(targets, described_types(descriptors, proto, include), services))
+        found = checked_together(given, None if against is None else clean(against))
         report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
         findings = None
         # A module that fails to import has a fault and no name. Its services would be reported as missing.
@@ -115,7 +123,33 @@ def _ask(address: str, request: ListIncompatibilitiesRequest, *, read_only: bool
     return list(response.incompatibilities)
 
 
-def checked(candidate: Candidate) -> Checked:
+def checked_together(given: Sequence[Candidate], address: str | None) -> list[Checked]:
+    """Validate candidates whose children may name another candidate, or else a definition at a coordinator."""
+    by_name = {each.name: each.definition for each in given if each.definition is not None}
+    registered: dict[tuple[str, str], SagaDefinition] = {}
+
+    def link(definition: SagaDefinition, ancestors: frozenset[str]) -> None:
+        for _, child_call in child_calls(definition):
+            child, key = child_call.saga, (child_call.saga.name, child_call.saga.version)
+            if not is_reference(child):
+                link(child, ancestors | {child.name})
+                continue
+            if child.name in by_name.keys() - ancestors:
+                link(named := deepcopy(by_name[child.name]), ancestors | {child.name})
+                if not child.version or child.version == checked_definition(named, "", registered).version:
+                    child.CopyFrom(named)
+                    continue
+            if address is not None and key not in registered:
+                request = GetSagaDefinitionRequest(name=child.name, version=child.version)
+                registered[key] = call(address, lambda api: api.sagas.GetSagaDefinition, request).definition
+
+    for each in given:
+        if each.definition is not None:
+            link(each.definition, frozenset({each.name}))
+    return [_checked(each, registered) for each in given]
+
+
+def _checked(candidate: Candidate, registered: Registered) -> Checked:
     """Validate and explain a candidate, which may have failed to build."""
     # Imported here and below, so that other commands start without loading the coordinator.
     from amends_coordinator.definitions.errors import Violation
@@ -123,17 +157,17 @@ def checked(candidate: Candidate) -> Checked:
     if candidate.definition is None:
         faults = (Violation("", candidate.fault),)
         return Checked(source=candidate.source, name=candidate.name, definition=None, faults=faults)
-    return checked_definition(candidate.definition, candidate.source)
+    return checked_definition(candidate.definition, candidate.source, registered)
 
 
-def checked_definition(definition: SagaDefinition, source: str) -> Checked:
+def checked_definition(definition: SagaDefinition, source: str, registered: Registered | None = None) -> Checked:
     """Validate and explain a definition."""
     from amends_coordinator.definitions.explain import explain
     from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 
     name = definition.name
     try:
-        resolved = resolve(definition)
+        resolved = resolve(definition, registered=registered)
     except InvalidDefinitionError as error:
         return Checked(source=source, name=name, definition=definition, faults=error.faults)
     return Checked(source=source, name=name, definition=definition, explanation=explain(resolved))

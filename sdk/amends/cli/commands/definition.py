@@ -14,10 +14,11 @@ from rich.text import Text
 
 from amends._operator.connection import Connection
 from amends._operator.errors import USAGE, CommandError
-from amends._operator.payloads import dump_json, pool_of
+from amends._operator.payloads import dump_json
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.formats import LONGEST_NAME, cut, instant
-from amends.cli.commands.check import Targets, checked, checked_definition
-from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
+from amends.cli.commands.check import Targets, checked_definition, checked_together
+from amends.cli.commands.definition_files import Descriptors, Includes, Protos, definition_json, described_types
 from amends.cli.commands.targets import candidates
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, is_ledger_url
 from amends.cli.options import DEFAULT_LIMIT, command_group, trimmed
@@ -43,7 +44,7 @@ def apply(
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Register definitions and make them the default versions. If one is invalid, none is registered."""
-    found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include))]
+    found = checked_together(list(candidates(targets, described_types(descriptors, proto, include))), coordinator)
     invalid = [each for each in found if each.faults]
     for each in invalid:
         print_report(each, console())
@@ -145,6 +146,13 @@ def get(
     request = GetSagaDefinitionRequest(name=name, version=version.lower())
     found = call(coordinator, lambda api: api.sagas.GetSagaDefinition, request).definition
     if as_json:
-        typer.echo(dump_json(MessageToDict(found, preserving_proto_field_name=True, descriptor_pool=pool_of(found))))
+        typer.echo(dump_json(definition_json(found)))
+        return
+    # Imported here, so that other commands start without loading the coordinator.
+    from amends_coordinator.definitions.explain import explain
+
+    source = "the ledger" if is_ledger_url(coordinator) else coordinator
+    if found.name.startswith(DEAD_LETTER_PREFIX):  # Validation refuses this name, which only a coordinator may give.
+        print_report(Checked(source=source, name=found.name, definition=found, explanation=explain(found)), console())
     else:
-        print_report(checked_definition(found, "the ledger" if is_ledger_url(coordinator) else coordinator), console())
+        print_report(checked_definition(found, source), console())

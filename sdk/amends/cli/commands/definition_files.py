@@ -1,10 +1,11 @@
-"""Reads JSON definition files and the descriptors of their types."""
+"""Reads and writes JSON definitions, and reads the descriptors of their types."""
 
 from __future__ import annotations
 
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import Annotated, cast
 from typing import Any as Json
@@ -12,11 +13,13 @@ from typing import Any as Json
 import typer
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import DecodeError
 
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.json_input import load_json, parse_json
 from amends._operator.payloads import pool_of
+from amends._shared.child_sagas import child_calls
 from amends.cli.commands.generate import proto_name, run_protoc
 from amends.cli.options import user_path
 from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -57,16 +60,52 @@ def read_definition(path: Path, described: FileDescriptorSet) -> SagaDefinition:
         value = load_json(_read(path), str(path))
         if not isinstance(value, dict):
             raise CommandError(f"{path} must be a JSON object with the fields of amends.v1.SagaDefinition.")
-        fields = cast("dict[str, Json]", value)
-        _drop_custom_options(descriptors := fields.pop("descriptors", None))
-        # Parse the descriptors first, because literals need their types.
-        definition = parse_json({"descriptors": descriptors}, SagaDefinition(), DescriptorPool(), str(path))
-        names = {file.name for file in definition.descriptors.file}
-        definition.descriptors.file.extend(file for file in described.file if file.name not in names)
-        return parse_json(fields, definition, pool_of(definition), str(path))
+        return _parse_definition(cast("dict[str, Json]", value), described, str(path))
     except CommandError as error:
         hint = ["Pass the literal's type with --proto or --descriptors."] if "message descriptor" in str(error) else []
         raise CommandError(str(error), *hint, exit_code=USAGE) from error
+
+
+def _parse_definition(fields: dict[str, Json], described: FileDescriptorSet, source: str) -> SagaDefinition:
+    """Parse each child on its own, because its literals have the types of its own descriptors."""
+    _drop_custom_options(descriptors := fields.pop("descriptors", None))
+    # Parse the descriptors first, because literals need their types.
+    definition = parse_json({"descriptors": descriptors}, SagaDefinition(), DescriptorPool(), source)
+    names = {file.name for file in definition.descriptors.file}
+    definition.descriptors.file.extend(file for file in described.file if file.name not in names)
+    children = [(call, call["saga"]) for call in _json_child_calls(fields)]
+    for call, _ in children:
+        call["saga"] = {}
+    parse_json(fields, definition, pool_of(definition), source)
+    for (place, parsed), (_, child) in zip(child_calls(definition), children, strict=True):
+        lent = described if "descriptors" in child else definition.descriptors
+        parsed.saga.CopyFrom(_parse_definition(child, lent, f"{source}, {place}.saga"))
+        if child.keys() <= {"name", "version"}:
+            parsed.saga.ClearField("descriptors")
+    return definition
+
+
+def definition_json(definition: SagaDefinition) -> dict[str, Json]:
+    """Return the JSON that `read_definition` reads."""
+    bare = deepcopy(definition)
+    for _, call in child_calls(bare):
+        call.saga.Clear()
+    fields = MessageToDict(bare, preserving_proto_field_name=True, descriptor_pool=pool_of(definition))
+    for holder, (_, call) in zip(_json_child_calls(fields), child_calls(definition), strict=True):
+        holder["saga"] = definition_json(call.saga)
+    return fields
+
+
+def _json_child_calls(fields: dict[str, Json]) -> list[dict[str, Json]]:
+    """Return the calls that are sagas, in the order of `child_calls`. The parser reports malformed parts."""
+    lists: list[Json] = [fields.get(name) for name in ("steps", "on_compensated", "onCompensated")]
+    steps = (step for each in lists if isinstance(each, list) for step in cast("Sequence[Json]", each))
+    calls = (_object(step).get(name) for step in steps for name in ("action", "compensation"))
+    return [_object(call) for call in calls if isinstance(_object(call).get("saga"), dict)]
+
+
+def _object(value: Json) -> dict[str, Json]:
+    return cast("dict[str, Json]", value) if isinstance(value, dict) else {}
 
 
 def _drop_custom_options(descriptors: Json) -> None:

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends._operator.labels import due_label, intent_state, work_label
+from amends._operator.labels import awaits_child, due_label, intent_state, work_label
 from amends._operator.summary import Fold, Summary, summarize
 from amends._operator.timeline import split_attempts
 from amends._shared.formats import LONGEST_NAME, cut, duration, enum_word, escape, instant, micros, some_of, trace_id_of
@@ -100,7 +100,7 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
 def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "") -> Tree:
     """Render a saga with its intents in ledger order. `trace_url` has the placeholder {trace_id}."""
     tree, summary = Tree(_headline(saga), guide_style=QUIET), summary or summarize(saga)
-    for line in _notes(saga):
+    for line in (*_parent_line(saga), *_notes(saga)):
         tree.add(line)
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
@@ -157,6 +157,12 @@ def _headline(saga: Saga) -> Text:
     if saga.definition_version:
         line.append(f"  version {cut(saga.definition_version, 16)}", QUIET)
     return line
+
+
+def _parent_line(saga: Saga) -> Iterator[Text]:
+    if saga.parent_saga_id:
+        role = f"step {saga.parent_step}" if saga.parent_step else "on_dead_letter"
+        yield Text(f"parent: {escape(saga.parent_saga_id)}  {escape(role)}")
 
 
 def _notes(saga: Saga) -> Iterator[Text]:
@@ -221,7 +227,7 @@ class _IntentColumns:
         return line.append(f"  {cut(fold.method)}" if fold.method else "", QUIET)
 
     def line(self, intent: Intent) -> Text:
-        return self._start(intent, intent).append(cut(work_label(intent)) or self._no_method, QUIET)
+        return self._start(intent, intent).append(cut(work_label(intent), 256) or self._no_method, QUIET)
 
     def _start(self, row: Intent | Fold, intent: Intent) -> Text:
         state = intent_state(intent)
@@ -241,7 +247,9 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
     if intent.resolution:
         found = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
         yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {found}", GOOD)
-    if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
+    if awaits_child(intent) and intent.last_error:
+        yield Text(f"waits: {cut(intent.last_error, 500)}", BAD)
+    elif intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
         is_pending = intent.state == Intent.STATE_PENDING  # the reason for a wait ends with its remedy
         yield Text(f"error: {cut(intent.last_error, 500) if is_pending else cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):

@@ -13,7 +13,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._operator.labels import intent_state
+from amends._operator.labels import awaits_child, intent_state
 from amends._operator.summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
 from amends._operator.timeline import MAX_LANES, timeline
 from amends._shared.formats import LONGEST_NAME, cut, enum_word, instant, micros
@@ -186,6 +186,7 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
             continue
         earlier = intents.get((row.step, row.direction), Intent())
         has_changed = (earlier.state, earlier.attempt_count) != (row.state, row.attempt_count)
+        has_changed |= awaits_child(row) and earlier.last_error != row.last_error
         if has_changed and (row.step in summary.expanded or _is_news(saga, earlier, row)):
             yield _call(row)
     letters = {letter.dead_letter_id: letter.HasField("close_time") for letter in known.dead_letters}
@@ -224,8 +225,10 @@ def _call(intent: Intent) -> Text:
     line.append_text(state_text(intent_state(intent)))
     if intent.attempt_count:
         line.append(f"  #{intent.attempt_count}")
+    if intent.child_saga_id:
+        line.append(f"  child {cut(intent.child_saga_id, 128)}")
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
-        line.append(f"  {cut(intent.last_error)}")
+        line.append(f"  {cut(intent.last_error, 500) if awaits_child(intent) else cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
         line.append(f"  {due_text(intent)}", BUSY)
     return _line(intent.update_time, line)
