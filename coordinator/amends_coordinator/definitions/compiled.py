@@ -193,11 +193,8 @@ class CompiledDefinition:
     def check_sleeps(self, value: bytes, now: Instant) -> None:
         """Raise `PayloadError` if a sleep that will run finds no time in an input, or one beyond the saga's timeout."""
         for name, field in self._input_sleeps.items():
-            step, payloads, path = (
-                self.plan.by_name[name],
-                Payloads(value, lambda _step, _direction: None),
-                f"input.{field}".rstrip("."),
-            )
+            step, path = self.plan.by_name[name], f"input.{field}".rstrip(".")
+            payloads = Payloads(value, lambda _step, _direction: None)
             assert isinstance(step.form, SleepPlan)
             assert step.form.read_us is not None
             try:

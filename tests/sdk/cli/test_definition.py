@@ -81,6 +81,20 @@ async def test_last_applied_version_is_the_default(tmp_path: Path, run: Run) -> 
 
 
 @pytest.mark.slow
+async def test_list_prints_literals_of_types_that_the_cli_has_not_imported(tmp_path: Path, run: Run) -> None:
+    (tmp_path / "note.proto").write_text('syntax = "proto3"; package cli.note; message Note { string text = 1; }')
+    note = {"@type": "type.googleapis.com/cli.note.Note", "text": "hello"}
+    child = {"name": "inner", "input_type": "cli.note.Note", "output_type": "cli.note.Note"}
+    child |= {"steps": [{"name": "rest", "sleep": "1s"}], "output": {"literals": note}}
+    step = {"name": "go", "kind": "STEP_KIND_PIVOT", "action": {"saga": child, "request": {"literals": note}}}
+    (tmp_path / "outer.json").write_text(json.dumps({"name": "outer", "input_type": "cli.note.Note", "steps": [step]}))
+    assert (await run("apply", "outer.json", "--proto", "note.proto")).exit_code == 0
+    action = json.loads((await run("list", "--json")).stdout)["definitions"][0]["steps"][0]["action"]
+    assert action["request"]["literals"] == action["saga"]["output"]["literals"] == note
+    assert "descriptors" not in action["saga"]
+
+
+@pytest.mark.slow
 async def test_conflicting_definitions_are_not_applied(tmp_path: Path, run: Run) -> None:
     other = MODULE.format(minutes=2).replace("errand", "second").replace('"second"', '"errand"')
     (tmp_path / "both.py").write_text(MODULE.format(minutes=1) + other)

@@ -9,7 +9,6 @@ from typing import Annotated
 
 import grpc
 import typer
-from google.protobuf.json_format import MessageToDict
 from rich.text import Text
 
 from amends._operator.connection import Connection
@@ -106,11 +105,14 @@ def list_definitions(
                 if len(found) > limit:
                     break
             defaults = {key: await _default_version(api, key) for key in {each.name for each in found[:limit]}}
+            for each in found[:limit] if as_json else ():  # A list omits the descriptors, which literals need.
+                lookup = GetSagaDefinitionRequest(name=each.name, version=each.version)
+                each.CopyFrom((await api.call(api.sagas.GetSagaDefinition, lookup)).definition)
         return [(each, each.version == defaults.get(each.name)) for each in found]
 
     rows = asyncio.run(fetch())
     if as_json:
-        definitions = [MessageToDict(each) | {"default": is_default} for each, is_default in rows[:limit]]
+        definitions = [definition_json(each, for_list=True) | {"default": default} for each, default in rows[:limit]]
         typer.echo(dump_json({"definitions": definitions}))
     elif rows:
         print_lines(

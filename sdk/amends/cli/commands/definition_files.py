@@ -85,14 +85,16 @@ def _parse_definition(fields: dict[str, Json], described: FileDescriptorSet, sou
     return definition
 
 
-def definition_json(definition: SagaDefinition) -> dict[str, Json]:
-    """Return the JSON that `read_definition` reads."""
+def definition_json(definition: SagaDefinition, *, for_list: bool = False) -> dict[str, Json]:
+    """Return the JSON that `read_definition` reads. A list has camelCase keys and no descriptors."""
     bare = deepcopy(definition)
+    if for_list:
+        bare.ClearField("descriptors")
     for _, call in child_calls(bare):
         call.saga.Clear()
-    fields = MessageToDict(bare, preserving_proto_field_name=True, descriptor_pool=pool_of(definition))
+    fields = MessageToDict(bare, preserving_proto_field_name=not for_list, descriptor_pool=pool_of(definition))
     for holder, (_, call) in zip(_json_child_calls(fields), child_calls(definition), strict=True):
-        holder["saga"] = definition_json(call.saga)
+        holder["saga"] = definition_json(call.saga, for_list=for_list)
     return fields
 
 
