@@ -194,7 +194,7 @@ class CompiledDefinition:
         """Raise `PayloadError` if a sleep that will run finds no time in an input, or one beyond the saga's timeout."""
         for name, field in self._input_sleeps.items():
             step, path = self.plan.by_name[name], f"input.{field}".rstrip(".")
-            payloads = Payloads(value, lambda _step, _direction: None)
+            payloads = Payloads(value, _no_intent)
             assert isinstance(step.form, SleepPlan)
             assert step.form.read_us is not None
             try:
@@ -334,6 +334,10 @@ def has_type(kind: Descriptor, type_name: str, value: bytes, *, may_be_renamed: 
         return is_same_class(message_class(kind).FromString(value), type_name, may_be_renamed=may_be_renamed)
     except DecodeError:
         return False
+
+
+def _no_intent(_step: StepName, _direction: Direction) -> None:
+    """A saga that is about to start has no intents."""
 
 
 def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:
