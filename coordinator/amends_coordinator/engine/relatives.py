@@ -59,7 +59,7 @@ class _Reports:
 
 
 class Relatives:
-    """One node's link between its drivers and other sagas."""
+    """Implements `OtherSagas`."""
 
     def __init__(self, context: DriverContext, catalog: Catalog, runner: SagaRunner, commands: CommandRunner) -> None:
         self._context = context
@@ -71,7 +71,6 @@ class Relatives:
         self._reports: dict[SagaId, _Reports] = {}
 
     async def call(self, parent: Saga, call: Intent) -> AttemptResult:
-        """Make sure that a call's child exists, abort it if the parent rolls back, and describe it."""
         if hold := self._context.holds.covering(parent.plan.name, ""):
             return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue.name}: {hold.reason}"))
         try:
@@ -131,7 +130,6 @@ class Relatives:
                 raise PayloadError(f"it selects a participant that serves no service of {compiled.name}")
 
     async def deliver(self, saga: Saga) -> Links | None:
-        """Deliver what a saga owes. Return its new links, or None if nothing could be delivered."""
         view, links = SagaView(saga), saga.links or Links()
         with suppress(*_TEMPORARY):
             if saga.plan.on_dead_letter is not None:

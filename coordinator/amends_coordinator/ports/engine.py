@@ -14,10 +14,11 @@ from amends_coordinator.core.model.saga import NO_LABELS
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping
 
+    from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
-    from amends_coordinator.core.model.links import Parent
-    from amends_coordinator.core.model.saga import Failure, Saga
+    from amends_coordinator.core.model.links import Links, Parent
+    from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.core.model.states import Resolution
     from amends_coordinator.ports.ledger import Started, StoredSaga
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
@@ -90,6 +91,18 @@ class BuildRequest(Struct, frozen=True, kw_only=True):
     payload: bytes
     metadata: Metadata = ()
     traceparent: str = ""
+
+
+class OtherSagas(Protocol):
+    """What a driver asks of its saga's children, parent and dead letter handler. Both methods are safe to repeat."""
+
+    async def call(self, parent: Saga, call: Intent) -> AttemptResult:
+        """Make sure that a call's child exists, abort it if the parent rolls back, and describe it."""
+        ...
+
+    async def deliver(self, saga: Saga) -> Links | None:
+        """Deliver what a saga owes. Return its new links, or None if nothing could be delivered."""
+        ...
 
 
 class ClientSagas(Protocol):

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.probation import Probation
     from amends_coordinator.engine.execution.quotas import Quotas
-    from amends_coordinator.engine.relatives import Relatives
+    from amends_coordinator.ports.engine import OtherSagas
 
 INITIAL_BACKOFF_S = 0.1
 MAX_BACKOFF_S = 30.0
@@ -73,7 +73,7 @@ class Supervisor:
         catalog: Catalog,
         *,
         quotas: Quotas,
-        relatives: Relatives,
+        relatives: OtherSagas,
         probation: Probation,
         on_write: Callable[[StoredSaga], None],
         on_unload: Callable[[], None],
