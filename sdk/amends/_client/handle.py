@@ -20,7 +20,7 @@ from amends._client.arguments import build_request, pack
 from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
 from amends._definition.payloads import codec_of, from_message, message_class, to_repeatable
-from amends._definition.steps import Step
+from amends._definition.steps import Step, child_of, has_child
 from amends._definition.waits import declaring_sagas
 from amends._shared.formats import enum_word
 from amends._shared.payloads.edits import is_same_class
@@ -46,6 +46,8 @@ Res = TypeVar("Res")
 POLL_MARGIN_S = 5.0
 """Added to the deadline of a long poll to allow for network delay."""
 OUTCOMES = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATION_FAILED)
+_BEFORE_CHILD = (saga_pb2.Intent.STATE_PENDING, saga_pb2.Intent.STATE_QUEUED)
+"""In these states, an intent's `child_saga_id` may name a saga that does not exist yet."""
 
 
 class SagaName(NamedTuple):
@@ -88,7 +90,7 @@ class SagaHandle(Generic[Out]):
         """
         deadline_s, transport = deadline_after(timeout), self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
-            return self.end(await wait_for_outcome(transport, self.saga_id, deadline_s, timeout))
+            return self.end(await wait_for_outcome(transport, self.saga_id, deadline_s, timeout, self._saga))
 
     async def result(self, timeout: timedelta | None = None) -> Out:
         """Wait like `wait`, then return the output of a committed saga.
@@ -132,12 +134,66 @@ class SagaHandle(Generic[Out]):
         declared: type[object] = response or self._response_class(step)
         deadline_s, transport = deadline_after(timeout), self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
-            found = await _wait(
-                transport, build_request(WaitSagaRequest, saga_id=self.saga_id, step=name), deadline_s, timeout
-            )
+            request = build_request(WaitSagaRequest, saga_id=self.saga_id, step=name)
+            found = await _wait(transport, request, deadline_s, timeout, self._saga)
         if found.saga.state in OUTCOMES and found.saga.state != saga_pb2.Saga.STATE_COMMITTED:
             raise rollback_error(rollback_of(found.saga))
         return _response_of(found, declared)
+
+    @overload
+    async def child(
+        self, step: Step[Any, Res], item: int | None = None, *, timeout: timedelta | None = None
+    ) -> SagaHandle[Res]: ...
+    @overload
+    async def child(
+        self,
+        step: Step[Any, Any] | str,
+        item: int | None = None,
+        *,
+        compensation: bool = False,
+        timeout: timedelta | None = None,
+    ) -> SagaHandle[Any]: ...
+    async def child(
+        self,
+        step: Step[Any, Any] | str,
+        item: int | None = None,
+        *,
+        compensation: bool = False,
+        timeout: timedelta | None = None,
+    ) -> SagaHandle[Any]:
+        """Wait until a step has started its child saga, and return the handle of the latest one.
+
+            await (await handle.child(ship, 0)).signal(delivered, Delivery(signed_by="Kim"))
+
+        Args:
+            step: The step, or its name.
+            item: The position of an item of a `for_each` step, from 0.
+            compensation: Return the child that undoes the step.
+            timeout: As for `wait`.
+
+        Raises:
+            DefinitionError: The call is not a saga, or `item` does not fit the step.
+            SagaNotFoundError: This saga does not exist, has ended without that child, or has been purged.
+            WaitTimeoutError: The timeout expired. The saga keeps running.
+        """
+        name = (step.name if isinstance(step, Step) else str(step)) + ("" if item is None else f".{item}")
+        definition = self._child_definition(step, name, compensation=compensation)
+        wanted = (name, saga_pb2.DIRECTION_COMPENSATION if compensation else saga_pb2.DIRECTION_ACTION)
+        deadline_s, what = deadline_after(timeout), f"the child of step {name!r}"
+        try:
+            async with asyncio.timeout_at(deadline_s if timeout else None), aclosing(self.watch()) as changes:
+                async for saga in changes:
+                    call = next((each for each in saga.intents if (each.step, each.direction) == wanted), None)
+                    if call and call.child_saga_id and call.state not in _BEFORE_CHILD:
+                        named = SagaName(call.method.removeprefix("saga:"), None)
+                        return SagaHandle(self._connection, definition or named, call.child_saga_id)
+        except TimeoutError:
+            raise errors.WaitTimeoutError(f"saga {self.saga_id!r} has not started {what} after {timeout}") from None
+        raise errors.SagaNotFoundError(
+            f"saga {self.saga_id!r} has ended without {what}, or retention has removed its steps",
+            reason="SAGA_NOT_FOUND",
+            status_code=grpc.StatusCode.NOT_FOUND,
+        )
 
     async def get(self) -> saga_pb2.Saga:
         """Fetch the current state of the saga. See `SagaClient.get`."""
@@ -164,14 +220,34 @@ class SagaHandle(Generic[Out]):
             return commit_of(saga, cast("Out", self._output(saga)))
         return rollback_of(saga)
 
+    def _step(self, step: Step[Any, Any] | str, *, once_compensated: bool = False) -> Step[Any, Any]:
+        if isinstance(step, Step):
+            return step
+        steps: dict[str, Step[Any, Any]] = {}
+        if not isinstance(self._saga, SagaName):
+            later = self._saga.steps_once_compensated if once_compensated else ()
+            steps = {each.name: each for each in (*self._saga.steps, *later)}
+        if (known := steps.get(str(step).partition(".")[0])) is None:
+            advice = f"its steps are {', '.join(steps)}" if steps else "pass the class of its response"
+            raise errors.DefinitionError(f"the handle of saga {self._saga.name!r} has no step {step!r}; {advice}")
+        return known
+
     def _response_class(self, step: Step[Any, Any] | str) -> type:
-        if not isinstance(step, Step):
-            steps = {} if isinstance(self._saga, SagaName) else {each.name: each for each in self._saga.steps}
-            if (known := steps.get(str(step).partition(".")[0])) is None:
-                advice = f"its steps are {', '.join(steps)}" if steps else "pass the class of its response"
-                raise errors.DefinitionError(f"the handle of saga {self._saga.name!r} has no step {step!r}; {advice}")
-            step = known
+        step = self._step(step)
         return NoneType if step.is_sleep else step.options.signal_class or step.action.call.method.response
+
+    def _child_definition(self, step: Step[Any, Any] | str, name: str, *, compensation: bool) -> Saga[Any, Any] | None:
+        if isinstance(self._saga, SagaName) and not isinstance(step, Step):
+            return None
+        step = self._step(step, once_compensated=True)
+        if (child := child_of(step, compensation=compensation)) is None:
+            call = "compensation" if compensation else "action"
+            raise errors.DefinitionError(f"the {call} of step {step.name!r} is not a saga")
+        if ("." in name) != (step.options.item is not None):
+            raise errors.DefinitionError(
+                f"step {step.name!r}: pass an item's position for a for_each step, and only then"
+            )
+        return cast("Saga[Any, Any]", child.saga)
 
     def _output(self, saga: saga_pb2.Saga) -> object:
         declared: type[object] | None = self._saga.output_class
@@ -217,9 +293,12 @@ def _response_of(found: WaitSagaResponse, declared: type[Res]) -> Res:
 
 
 def actions_of(saga: Saga[Any, Any] | SagaName | str) -> Iterator[str]:
-    """Yield the methods of a saga's actions, unless it is known only by name."""
-    if not isinstance(saga, SagaName | str):
-        yield from (step.action.call.method.full_name for step in saga.steps if step.has_action)
+    """Yield the methods of a saga's actions, and of the children that it waits for, unless it is known only by name."""
+    for step in () if isinstance(saga, SagaName | str) else saga.steps:
+        if child := child_of(step):
+            yield from () if child.detached else actions_of(child.saga)
+        elif step.has_action:
+            yield step.action.call.method.full_name
 
 
 def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:
@@ -283,14 +362,22 @@ def deadline_after(timeout: timedelta | None) -> float:
 
 
 async def wait_for_outcome(
-    transport: Transport, saga_id: str, deadline_s: float = math.inf, timeout: timedelta | None = None
+    transport: Transport,
+    saga_id: str,
+    deadline_s: float = math.inf,
+    timeout: timedelta | None = None,
+    saga: Saga[Any, Any] | SagaName | str | None = None,
 ) -> saga_pb2.Saga:
-    """Long-poll at least once, until the saga has an outcome. `timeout` is used only in the error message."""
-    return (await _wait(transport, WaitSagaRequest(saga_id=saga_id), deadline_s, timeout)).saga
+    """Long-poll at least once, until the saga has an outcome. `timeout` and `saga` serve only the error message."""
+    return (await _wait(transport, WaitSagaRequest(saga_id=saga_id), deadline_s, timeout, saga)).saga
 
 
 async def _wait(
-    transport: Transport, request: WaitSagaRequest, deadline_s: float, timeout: timedelta | None
+    transport: Transport,
+    request: WaitSagaRequest,
+    deadline_s: float,
+    timeout: timedelta | None,
+    saga: Saga[Any, Any] | SagaName | str | None,
 ) -> WaitSagaResponse:
     saga_id = request.saga_id
     now, doing, outage = asyncio.get_running_loop().time, f"waiting for saga {saga_id!r}", None
@@ -319,9 +406,9 @@ async def _wait(
         transport.notices.report_dead_letters(response.saga)
         await asyncio.sleep(max(0.0, min(sent_s + PROBE_WAIT_S, deadline_s) - now()))  # never poll in a tight loop
         if now() >= deadline_s:
-            raise errors.WaitTimeoutError(
-                f"saga {saga_id!r} is still running after {timeout}; {transport.notices.timeout_advice(response.saga)}"
-            )
+            is_parent = isinstance(saga, SagaName | str) or (saga is not None and any(map(has_child, saga.steps)))
+            advice = await transport.notices.timeout_advice(response.saga, may_have_children=is_parent)
+            raise errors.WaitTimeoutError(f"saga {saga_id!r} is still running after {timeout}; {advice}")
 
 
 async def watch_saga(transport: Transport, saga_id: str) -> AsyncGenerator[saga_pb2.Saga]:

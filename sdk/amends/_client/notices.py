@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 
 from amends._shared.formats import cut, enum_word
 from amends._shared.repair import INFORMATIONAL, repair_advice
@@ -24,6 +24,8 @@ FIRST_CHECK_S, MAX_CHECK_INTERVAL_S = 3.0, 30.0
 LETTERS_PER_CAUSE, LETTER_WINDOW_S = 10, 60.0
 """How many dead letters of one step and reason a client names within this time. The coordinator logs them all."""
 REMEMBERED_LETTERS = 10_000
+ADVICE_TIMEOUT_S = 1.0
+"""How long a wait that has timed out may take to find out why."""
 
 
 class Notices:
@@ -92,11 +94,15 @@ class Notices:
                     "see `amends deadletter list` and `amends deadletter retry-all`"
                 )
 
-    def timeout_advice(self, saga: Saga) -> str:
+    async def timeout_advice(self, saga: Saga, *, may_have_children: bool) -> str:
         """Say what to do about a saga that has outlasted a wait."""
         letters, wait_again = _open_letters(saga), f"wait again with client.handle(saga, {saga.saga_id!r})"
+        if not letters and may_have_children:
+            with suppress(AmendsError, TimeoutError):  # The response of a wait has no intents.
+                async with asyncio.timeout(ADVICE_TIMEOUT_S):
+                    saga = await self._get_saga(saga.saga_id)
         if not letters:
-            return wait_again
+            return f"{cause}; repair it, then {wait_again}" if (cause := blocked_child(saga)) else wait_again
         more = f". It has {len(letters)} open dead letters" if len(letters) > 1 else ""
         goes_on = f". The saga continues; {wait_again}" if _reason(letters[0]) in INFORMATIONAL else ""
         return f"it {self._describe(letters[0])}{more}{goes_on}"
@@ -168,8 +174,16 @@ def _reason(letter: DeadLetter) -> str:
     return enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)
 
 
+def blocked_child(saga: Saga) -> str:
+    """Describe a step that waits for a child which needs an operator. Return "" if there is none."""
+    waiting = (each for each in saga.intents if each.child_saga_id and each.state == Intent.STATE_WAITING)
+    return next((f"step {each.step!r} waits: {cut(each.last_error, 1_000)}" for each in waiting if each.last_error), "")
+
+
 def blocked_message(saga: Saga) -> str:
     """Describe the failing step that blocks the saga. Return "" if there is none."""
+    if cause := blocked_child(saga):
+        return f"saga {saga.saga_id!r} is blocked; {cause}"
     for intent in saga.intents:
         is_effect = saga.client_driven and not intent.method
         if intent.state == Intent.STATE_PENDING and intent.last_error and not is_effect:

@@ -214,6 +214,24 @@ class SyncSagaHandle(Generic[Out]):
         refuse_sqlite_transaction()
         return process_loop().run(lambda: self._async.step_response(step, response, timeout=timeout))
 
+    @overload
+    def child(
+        self, step: Step[Any, T], item: int | None = None, *, timeout: timedelta | None = None
+    ) -> SyncSagaHandle[T]: ...
+    @overload
+    def child(
+        self,
+        step: Step[Any, Any] | str,
+        item: int | None = None,
+        *,
+        compensation: bool = False,
+        timeout: timedelta | None = None,
+    ) -> SyncSagaHandle[Any]: ...
+    def child(self, step: Any, item: int | None = None, **options: Any) -> SyncSagaHandle[Any]:
+        """See `SagaHandle.child`."""
+        refuse_sqlite_transaction()
+        return SyncSagaHandle(process_loop().run(lambda: self._async.child(step, item, **options)))
+
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
         """See `SagaHandle.end`."""
         return self._async.end(saga)

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, cast
 from google.protobuf.descriptor_pb2 import MethodOptions
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.methods import Child, Method
+from amends._definition.methods import Call, Child, Method
 from amends._definition.payloads import message_class
+from amends._definition.unused_calls import note_described
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -35,6 +36,14 @@ def child_method(child: Child) -> Method[..., Any, Any]:
     response = NoneType if child.detached or saga.output_class is None else saga.output_class
     descriptor = cast("MethodDescriptor", _SagaDescriptor(saga.input_class, response))
     return Method(f"saga:{saga.name}", descriptor, saga.input_class, response, child=child)
+
+
+def child_call(method: Method[..., Any, Any], request: object) -> Call[Any, Any]:
+    """Bind a child's input. A handler that does so and drops the call has mistaken it for a start."""
+    call = method.with_request(request)
+    if not call.template.sources:
+        note_described(call, method.full_name)
+    return call
 
 
 def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, object], *, may_detach: bool) -> None:

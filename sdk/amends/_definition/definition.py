@@ -11,7 +11,7 @@ from amends._definition.descriptors import annotated_files, descriptor_of, descr
 from amends._definition.fan_out import DEFAULT_CONCURRENCY
 from amends._definition.options import code_numbers
 from amends._definition.payloads import message_class
-from amends._definition.steps import CallOptions, StepKind, can_be_undone
+from amends._definition.steps import CallOptions, StepKind, calls_of, can_be_undone, has_child
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, saga_definition_pb2
 
@@ -102,7 +102,7 @@ def _missing_calls(steps: Sequence[Step[Any, Any]]) -> Iterator[str]:
             yield from _missing_lookup(step)
         if step.kind is not StepKind.COMPENSATABLE or can_be_undone(step):
             continue
-        if step.has_child:
+        if has_child(step):
             yield (
                 f"step {step.name!r} can't be undone once its child has committed; pass compensation=, which may be a"
                 " saga too, or use read_only(), pivot() or retriable()"
@@ -144,7 +144,7 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
             best_effort=options.best_effort,
         )
         message.MergeFrom(options.form)
-        if options.item is not None and not (message.for_each.concurrency or step.has_child):
+        if options.item is not None and not (message.for_each.concurrency or has_child(step)):
             message.for_each.concurrency = DEFAULT_CONCURRENCY
         yield message
 
@@ -222,7 +222,7 @@ def files_of(steps: Sequence[Step[Any, Any]]) -> Iterator[FileDescriptor]:
             yield descriptor_of(message_class(step.options.signal_class)).file
         if step.has_action:
             yield from annotated_files(step.action.call.method.descriptor)
-        for call in step.calls():
+        for call in calls_of(step):
             descriptor = call.method.descriptor
             yield from (descriptor.input_type.file, descriptor.output_type.file)
             if call.method.child is None:

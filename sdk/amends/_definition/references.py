@@ -30,6 +30,7 @@ class Scope:
     """The builder belongs to one client-driven saga, so its literals serve no other saga."""
     children: tuple[Scope, ...] = ()
     """The sagas that this one calls."""
+    has_handler: bool = False
 
     def total_changes(self) -> int:
         """Count the changes to this builder and its descendants, whose definitions are part of its own."""

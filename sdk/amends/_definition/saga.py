@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
+from datetime import timedelta
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
+from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 
 from amends._definition.builders import warn_of_unfollowed_code
-from amends._definition.children import child_method
+from amends._definition.children import child_call, child_method
 from amends._definition.conditions import data_source, response_condition
 from amends._definition.dead_letters import handler_step
 from amends._definition.definition import SagaSpec, build_definition, duration_message
@@ -22,16 +24,27 @@ from amends._definition.options import Retry, check_duration, check_identifier, 
 from amends._definition.order import NewStep
 from amends._definition.payloads import codec_of, message_class
 from amends._definition.references import FailureReference, Reference, Scope, Source, message_reference, saga_reference
-from amends._definition.steps import CallOptions, ForEach, SideCalls, Step, StepCall, StepKind, StepOptions
+from amends._definition.steps import (
+    CallOptions,
+    ForEach,
+    SideCalls,
+    Step,
+    StepCall,
+    StepKind,
+    StepOptions,
+    child_of,
+    has_child,
+)
 from amends._definition.templates import Template, make_template
 from amends._definition.validation import check_output, checked_step
 from amends._definition.waits import OnTimeout, check_timers, declaring_sagas, sleep_form, wait_form
+from amends._shared.waits import DEFAULT_SAGA_TIMEOUT
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
-    from datetime import datetime, timedelta
+    from datetime import datetime
 
     from google.protobuf.duration_pb2 import Duration
     from google.protobuf.timestamp_pb2 import Timestamp
@@ -53,6 +66,9 @@ Item = TypeVar("Item")
 
 declared_outputs: dict[str, set[type[Message] | None]] = {}
 """The output types of this process's sagas, by name, for the comparison with the sagas that are running."""
+
+declared_sagas: WeakValueDictionary[str, Saga[Any, Any]] = WeakValueDictionary()
+"""This process's latest saga of each name, for the comparison with a barrier's purge age."""
 
 
 class CompensationFailurePolicy(Enum):
@@ -150,6 +166,7 @@ class Saga(Generic[In, Out]):
         self._built: _CachedDefinition | None = None
         if type(self) is Saga:  # The steps of a client-driven saga are built with a subclass.
             declared_outputs.setdefault(name, set()).add(self.output_type)
+            declared_sagas[name] = self
 
     def __repr__(self) -> str:
         return f"<saga {self.name!r}: {', '.join(step.name for step in self._steps) or 'no steps yet'}>"
@@ -159,7 +176,7 @@ class Saga(Generic[In, Out]):
 
         The request is the child's input, as for a function step. The step's response is the child's output.
         """
-        return self.method.with_request(request)
+        return child_call(self.method, request)
 
     def bind(self, request: Callable[P, In]) -> Method[P, In, Out]:
         """Return a method that takes the fields of the child's input: `shipment.bind(Parcel)(sku=order.input.sku)`."""
@@ -169,7 +186,7 @@ class Saga(Generic[In, Out]):
 
     def detached(self, request: In, /) -> Call[In, None]:
         """Describe a call that only starts this saga, for a `retriable` or `on_compensated` step."""
-        return child_method(Child(self, self._scope, detached=True)).with_request(request)
+        return child_call(child_method(Child(self, self._scope, detached=True)), request)
 
     @property
     def method(self) -> Method[..., In, Out]:
@@ -620,7 +637,7 @@ class Saga(Generic[In, Out]):
 
         Args:
             handler: A function step or a method, whose request is filled by name from the `DeadLetterNotice`. For other
-                field names, pass `lambda letter: Page(title=letter.message)`.
+                field names, pass `lambda letter: Page(title=letter.message)`. Fields that a call omits stay empty.
             timeout: As in `step`.
             retry: As in `step`.
             participant: The participant's name, if several serve the handler's service.
@@ -631,6 +648,7 @@ class Saga(Generic[In, Out]):
         if self._handler is not None:
             raise DefinitionError(f"saga {self.name!r} already has an on_dead_letter step")
         self._handler = handler_step(self.name, handler, CallOptions(timeout=timeout, retry=retry), participant)
+        self._scope.has_handler = True
         self._scope.changes += 1
 
     def output(self, message: Callable[P, Out]) -> Callable[P, None]:
@@ -707,13 +725,15 @@ class Saga(Generic[In, Out]):
         if sides is not None:
             sides.add_to(step)
         if options.item is not None:
-            check_concurrency(f"step {new.name!r}", options.form.for_each.concurrency or None, has_child=step.has_child)
+            check_concurrency(
+                f"step {new.name!r}", options.form.for_each.concurrency or None, has_child=has_child(step)
+            )
         # The default timeout of a parent depends on its children, so registration checks it.
         if (step.is_sleep or step.continues_on_timeout) and (self.timeout or not self._scope.children):
             check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
         if options.signal_class is not None:
             self._declare_payload(options.signal_class)
-        if action is not None and (child := action.call.method.child):
+        if child := child_of(step):
             self._scope.children += (child.scope,)
         self._steps.append(step)
         self._scope.changes += 1
@@ -732,6 +752,22 @@ class Saga(Generic[In, Out]):
         check_output(self._scope, self.steps, template, where)
         self.output_template = template
         self._scope.changes += 1
+
+
+def timeout_of(saga: Saga[Any, Any]) -> timedelta:
+    """Return a saga's timeout, or the default that registration gives it."""
+    ends: dict[str, timedelta] = {}
+    for step in () if saga.timeout else saga.steps:
+        child = child_of(step)
+        own = timeout_of(child.saga) if child and not child.detached else timedelta()
+        ends[step.name] = own + max((ends[each.name] for each in step.after), default=timedelta())
+    return saga.timeout or min(DEFAULT_SAGA_TIMEOUT + max(ends.values(), default=timedelta()), timedelta(days=366))
+
+
+def has_handler(saga: Saga[Any, Any]) -> bool:
+    """Whether a saga has an `on_dead_letter` step."""
+    # Only the fault matrix needs this, so it is no public property.
+    return saga._scope.has_handler  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def _message_class(what: str, given: object) -> type[Message]:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     import grpc
     from google.protobuf.descriptor import Descriptor
 
-    from amends._definition.methods import Call, Compensation, MethodOrCall
+    from amends._definition.methods import Call, Child, Compensation, MethodOrCall
     from amends._definition.references import Scope
 
 Req = TypeVar("Req")
@@ -231,15 +231,6 @@ class Step(Generic[Req, Res]):
             raise DefinitionError(f"step {self.name!r} makes no forward call")
         return self._action
 
-    def calls(self) -> Iterator[Call[Any, Any]]:
-        """Yield the action, the compensation and the lookup, without those that a method declares."""
-        return (each.call for each in (self._action, self.compensation, self.lookup) if each is not None)
-
-    @property
-    def has_child(self) -> bool:
-        """Whether the action or the compensation is a saga."""
-        return any(call.method.child for call in self.calls())
-
     @property
     def is_optional(self) -> bool:
         """Whether the saga can commit without this step's response."""
@@ -354,7 +345,7 @@ class Step(Generic[Req, Res]):
         if self.lookup is not None:
             raise DefinitionError(f"step {self.name!r} is already looked up by {self.lookup.call.method.full_name}")
         check_call(call, f"the lookup of step {self.name!r}")
-        if call.method.child or self.action.call.method.child:
+        if call.method.child or child_of(self):
             raise DefinitionError(f"step {self.name!r}: a child saga needs no lookup, and cannot be one")
         wanted, given = self.action.call.method.descriptor.output_type, call.method.descriptor.output_type
         if wanted.full_name != given.full_name:
@@ -387,10 +378,12 @@ class Step(Generic[Req, Res]):
         call.template.check_reusable(self._scope, where)
         if child := call.method.child:
             given = options.by_name()
-            if self._action is None or self._action.call.method.child:
+            if not self.has_action or child_of(self):
                 given |= self.options.of_methods()
             check_child(self._scope, child, where, given, may_detach=False)
             self._scope.children += (child.scope,)
+        elif options.by_key and child_of(self):
+            raise DefinitionError(f"{where} takes no by_key, because no participant sees the key of a child saga")
         self._scope.changes += 1
         return StepCall(call, options)
 
@@ -420,6 +413,21 @@ class ForEach(Step[Req, Res], Generic[Item, Req, Res]):
         if source is None or source.step != self.name or source.root == "item" or not source.per_item:
             raise DefinitionError(f"collect() of step {self.name!r} must select a field of its argument")
         return cast("list[T]", Reference(replace(source, shape=source.shape.repeated(), per_item=False)))
+
+
+def calls_of(step: Step[Any, Any]) -> Iterator[Call[Any, Any]]:
+    """Yield a step's action, compensation and lookup, without those that a method declares."""
+    return (each.call for each in (step.action if step.has_action else None, step.compensation, step.lookup) if each)
+
+
+def child_of(step: Step[Any, Any], *, compensation: bool = False) -> Child | None:
+    """Return the saga that a step's action or compensation runs, if any."""
+    call = step.compensation if compensation else step.action if step.has_action else None
+    return None if call is None else call.call.method.child
+
+
+def has_child(step: Step[Any, Any]) -> bool:
+    return any(call.method.child for call in calls_of(step))
 
 
 def can_be_undone(step: Step[Any, Any]) -> bool:

@@ -143,7 +143,7 @@ def test_a_saga_cannot_contain_itself() -> None:
         {"retry": Retry()},
         {"codes": Codes()},
         {"idempotency_window": SECOND},
-        {"rejected_if": lambda shipped: amends.is_one_of(shipped.tracking, "none")},  # pyright: ignore - untyped table
+        {"rejected_if": lambda shipped: amends.is_one_of(shipped.tracking, "none")},
         {"on_unknown": OnUnknown.PARK},
         {"settle_delay": SECOND},
         {"at_most_once": True},
@@ -169,7 +169,7 @@ MISTAKES: dict[str, Callable[[Any], object]] = {
     "cannot be one": lambda o: o.pivot("a", book(o.input.parcel), lookup=shipment),
     "takes no poll": lambda o: o.poll("a", shipment(o.input.parcel), until=lambda s: amends.is_set(s.tracking)),
     "saga:shipment takes .*Parcel, but saga.input is": lambda o: shipment(o.input),
-    "saga 'shipment' takes Parcel, not": lambda _: shipment.bind(Order),  # type: ignore[arg-type]  # the mistake
+    "saga 'shipment' takes Parcel, not": lambda _: shipment.bind(Order),
     "call a saga with its input": lambda o: o.pivot("a", shipment),
     "once its child has committed": lambda o: (o.step("a", shipment(o.input.parcel)), o.definition()),
     "already has an on_dead_letter": lambda o: (o.on_dead_letter(page), o.on_dead_letter(page)),

@@ -9,7 +9,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, cast
 
-from amends._storage.barrier.errors import BarrierUseError
+from amends._definition.saga import declared_sagas, timeout_of
+from amends._storage.barrier.errors import BarrierUseError, log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +27,15 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
     horizon = _horizon(older_than)
     if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
         raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
+    for name, saga in sorted(declared_sagas.items()):
+        if timeout_of(saga) > older_than:
+            log.warning(
+                "purging barrier rows older than %s, but saga %r may run for %s. If its steps use this barrier, their"
+                " retries and compensations would then need an operator; raise the purge age",
+                older_than,
+                name,
+                timeout_of(saga),
+            )
     return lambda store: _purge(store, horizon, batch_size)
 
 

@@ -288,8 +288,12 @@ def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
     if type(result) in (list, tuple, set) and not unused:
         problems = [_unfinished_work(each, []) for each in cast("Iterable[object]", result)]
         return next(filter(None, problems), "")
-    if unused:
-        return f"calling the step {unused[0][1]} only describes a call for a saga; run {unused[0][1]}.function(...)"
+    for _, name in unused:
+        return (
+            f"calling {name} starts nothing; make it a step of a declared saga, or use client.start()"
+            if name.startswith("saga:")
+            else f"calling the step {name} only describes a call for a saga; run {name}.function(...)"
+        )
     if isinstance(result, Call | FunctionStep):
         return "it returned a step or a step's call, which runs nothing; call the step's `function`"
     if inspect.iscoroutine(result):
