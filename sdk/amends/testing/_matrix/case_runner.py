@@ -8,6 +8,8 @@ After it ends, delayed requests reach restarted participants and some time passe
 * the coordinator's invariants hold, and the result has not changed since;
 * the user's checks pass.
 
+The operator also repairs the sagas that the saga has started. They must end too, and keep the same invariants.
+
 The runner uses only the public API and `Environment`, so a case can run on virtual time or over a network.
 """
 
@@ -16,18 +18,21 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 import grpc
 
+from amends._definition.saga import has_handler, timeout_of
+from amends._definition.steps import child_of
 from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
 from amends.results import Compensated
-from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, Record
+from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, Record
+from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
 from amends.testing._matrix.faults import ACTION, Delivery, SignalFault
-from amends.testing._matrix.invariants import REJECTIONS, SUCCEEDED, UNKNOWN, History, ObservedCall, violations
+from amends.testing._matrix.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, History, ObservedCall, violations
 from amends.testing._matrix.outcomes import handlers_recovered, reached_limit
 from amends.testing._matrix.point_faults import PointWatcher
 from amends.testing._matrix.report import Result, findings_of, letter_text, state_text
@@ -43,7 +48,7 @@ if TYPE_CHECKING:
 
     from amends._client.client import SagaClient
     from amends._client.handle import SagaHandle
-    from amends.testing._matrix.cases import FaultCase
+    from amends.testing._matrix.cases import AnySaga, FaultCase
     from amends.testing._matrix.faults import Controls, Injector, Send
     from amends.testing._matrix.world import End, MatrixSpec, World
     from amends.testing._runtime.fault import CallSite, WriteSite
@@ -132,7 +137,7 @@ class CaseRunner:
 
     def __init__(self, matrix: MatrixSpec, case: FaultCase, *, seed: int, timing: Timing | None = None) -> None:
         self._matrix, self._case, self._seed, self._timing = matrix, case, seed, timing or Timing()
-        self.script = Script(case.troubles(), self)
+        self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits)
         self._active_environment: Environment | None = None
         self._begin_s, self._saga_id = 0.0, matrix.saga_id
         self._delayed: list[Send] = []
@@ -142,7 +147,7 @@ class CaseRunner:
         self._operator_rounds = 0
         self._end, self._state = "did not end", ""
         self._actions: dict[str, str] = {}
-        self._resolved: set[str] = set()
+        self._resolved: set[tuple[str, str]] = set()
         self._findings: list[str] = []
 
     @property
@@ -153,8 +158,11 @@ class CaseRunner:
     @property
     def deadline_s(self) -> float:
         """See `faults.Controls`."""
-        timeout = self._matrix.saga.timeout
-        return self._begin_s + (timeout.total_seconds() if timeout is not None else 3_600.0)
+        path = "".join(self._case.step.rpartition("~")[:2])
+        for each in reversed(self.script.relatives.values()):
+            if each.path == path and each.saga is not None:
+                return each.begin_s + timeout_of(each.saga).total_seconds()
+        return self._begin_s + timeout_of(self._matrix.saga).total_seconds()
 
     @property
     def too_late_s(self) -> float:
@@ -198,17 +206,14 @@ class CaseRunner:
     async def _run(self, environment: Environment, world: World) -> None:
         try:
             handle = await self._start(world)
-            for step in self._matrix.signals:
-                self._spawn(self._deliver_signal(step))
-            for injector in self.script.injectors:
-                if isinstance(injector, SignalFault) and injector.at[0] not in self._matrix.signals:
-                    self._spawn(self._interrupt_timer(injector))
+            self._serve_waits(None)
             saga = await self._until_ended()
             for fault in environment.coordinator_faults():
                 self.add_finding(f"the coordinator itself failed: {fault}")
             if saga is not None:
                 await self._check_stable(saga)
                 self._check_result(saga, handle.end(saga))
+                await self._check_relatives(saga)
                 await self._check_world(world, handle.end(saga))
         finally:
             for waiting in (*self._tasks, *self._killed):
@@ -248,13 +253,13 @@ class CaseRunner:
 
     def _unchecked_steps(self) -> frozenset[str]:
         """The steps whose outcome the observed calls do not decide."""
-        return frozenset(self._resolved)
+        return frozenset(step for saga_id, step in self._resolved if saga_id == self._saga_id)
 
     async def _until_ended(self) -> saga_pb2.Saga | None:
         """Return the saga once it has ended with no open dead letter, or None if it never does."""
         while True:
             saga = await self._environment.settled(self._saga_id)
-            letters = tuple(_open(saga))
+            letters = (*_open(saga), *await self._letters_of_relatives(has_ended=saga.state in ENDED))
             if saga.state in ENDED and not letters:
                 return saga
             if not letters:
@@ -266,6 +271,13 @@ class CaseRunner:
             settled = [await self._settle(letter) for letter in letters]
             if not any(settled):
                 return self._give_up(saga, "and no retry helps")
+
+    async def _letters_of_relatives(self, *, has_ended: bool) -> list[saga_pb2.DeadLetter]:
+        """Return their open dead letters. Once the saga has ended, first wait for those that outlive it."""
+        found: dict[str, saga_pb2.Saga] = {}
+        while saga_id := next((each for each in self.script.relatives if each not in found), None):
+            found[saga_id] = await (self._environment.settled if has_ended else self._environment.client.get)(saga_id)
+        return [letter for saga in found.values() for letter in _open(saga)]
 
     async def _wait_for_expiry(self) -> bool:
         """Let real time pass if the last reply was `TryLater`. Return whether another round is worth a try."""
@@ -296,7 +308,7 @@ class CaseRunner:
                     )
                 )
             elif self._was_only_rejected(letter):
-                self._resolved.add(letter.step)
+                self._resolved.add((letter.saga_id, letter.step))
                 await operator.ResolveDeadLetter(
                     operator_service_pb2.ResolveDeadLetterRequest(
                         dead_letter_id=letter.dead_letter_id,
@@ -318,7 +330,8 @@ class CaseRunner:
 
     def _was_only_rejected(self, letter: saga_pb2.DeadLetter) -> bool:
         """Whether the handler rejects an action whose outcome is unknown. Unless it seals that, no retry settles it."""
-        calls = [call for call in self.script.calls if (call.step, call.direction) == (letter.step, ACTION)]
+        calls = self.script.calls_of(letter.saga_id)
+        calls = [call for call in calls if (call.step, call.direction) == (letter.step, ACTION)]
         replies = [reply for call in calls for reply in call.replies]
         is_unknown = letter.reason == saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN
         return is_unknown and bool(replies) and replies[-1] in REJECTIONS and SUCCEEDED not in replies
@@ -350,7 +363,7 @@ class CaseRunner:
             self.add_finding(f"S8: the saga was {state_text(ended)} and is {state_text(now)} a while later")
         once_compensated = {step.name for step in self._matrix.saga.steps_once_compensated}
         for call in self.script.calls[calls:]:
-            if call.step not in once_compensated:
+            if call.step not in once_compensated and not call.saga_id:
                 self.add_finding(f"S8: {call} was made after the end")
 
     async def _rest(self) -> None:
@@ -369,14 +382,10 @@ class CaseRunner:
         if self._operator_rounds:
             self._end += ", after an operator's retry"
         self._state = state
-        self._actions = {
-            intent.step: saga_pb2.Intent.State.Name(intent.state).removeprefix("STATE_")
-            for intent in saga.intents
-            if intent.direction == saga_pb2.DIRECTION_ACTION
-        }
+        self._actions = _action_states(saga)
         seen = History(
             saga=self._matrix.saga,
-            calls=self.script.calls,
+            calls=self.script.calls_of(self._saga_id),
             state=state,
             actions=self._actions,
             abort_accepted=self._abort_accepted,
@@ -386,6 +395,31 @@ class CaseRunner:
             self._check_demands(saga, seen)
         for violation in violations(seen):
             self.add_finding(violation)
+
+    async def _check_relatives(self, root: saga_pb2.Saga) -> None:
+        """Check the invariants of each descendant, and that every dead letter has called its saga's handler once."""
+        relatives, sagas = self.script.relatives.values(), [(self._matrix.saga, root)]
+        for each in list(relatives):
+            saga = await self._environment.client.get(each.saga_id)
+            if saga.state not in ENDED and root.state in ENDED:
+                self.add_finding(f"L1: {each.saga_id} is {state_text(saga)} and never ends")
+            if each.saga is not None:
+                sagas.append((each.saga, saga))
+                for violation in violations(self._history(each.saga, saga)):
+                    self.add_finding(f"{each.saga_id}: {violation}")
+        for definition, saga in sagas:
+            count = sum(each.parent_id == saga.saga_id and each.saga is None for each in relatives)
+            if has_handler(definition) and count != len(saga.dead_letters):
+                self.add_finding(f"{saga.saga_id} has {len(saga.dead_letters)} dead letters and sent {count} notices")
+
+    def _history(self, definition: AnySaga, child: saga_pb2.Saga) -> History:
+        return History(
+            saga=definition,
+            calls=self.script.calls_of(child.saga_id),
+            state=state_text(child),
+            actions=_action_states(child),
+            settled_by_hand=frozenset(step for saga_id, step in self._resolved if saga_id == child.saga_id),
+        )
 
     def _check_demands(self, saga: saga_pb2.Saga, seen: History) -> None:
         """Check what the case demands once its faults have fired."""
@@ -399,8 +433,10 @@ class CaseRunner:
 
     def _is_excused(self, saga: saga_pb2.Saga, seen: History) -> bool:
         """Whether correct code may end in this state, although the case expects another."""
-        if seen.actions.get(self._case.step) in ("FAILED", "TIMED_OUT"):
+        if {"FAILED", "TIMED_OUT"} & {seen.actions.get(self._case.step), self.script.states.get(self._case.step)}:
             return True  # the fault failed an optional step, so the saga took another branch
+        if self.script.relatives:  # A child passes its reason on, so the calls of all sagas count.
+            seen = replace(seen, calls=self.script.calls, actions=self.script.states)
         return seen.state == COMPENSATED and reached_limit(saga.failure) and handlers_recovered(seen)
 
     async def _check_world(self, world: World, end: End) -> None:
@@ -416,9 +452,22 @@ class CaseRunner:
         self.script.incarnation += 1
         self._environment.kill()
 
-    async def _deliver_signal(self, step: str) -> None:
+    def _serve_waits(self, child: Relative | None) -> None:
+        """Send the signals of the saga or of a new child, and interrupt its timers as the case says."""
+        saga_id, path = (child.saga_id, child.path) if child else (self._saga_id, "")
+        owner = child.saga.name if child and child.saga else ""
+        keys = {key: key.rpartition(".") for key in self._matrix.signals}
+        signals = {path + step: self._matrix.signals[key] for key, (saga, _, step) in keys.items() if saga == owner}
+        for step, message in signals.items():
+            self._spawn(self._deliver_signal(step, partial(self._signal, saga_id, step.removeprefix(path), message)))
+        for injector in self.script.injectors:
+            is_own = "".join(injector.at[0].rpartition("~")[:2]) == path and not injector.fire_count
+            if isinstance(injector, SignalFault) and is_own and injector.at[0] not in signals:
+                self._spawn(self._interrupt_timer(injector))
+
+    async def _deliver_signal(self, step: str, send: Callable[[], Awaitable[bool]]) -> None:
         """Send a signal when its step begins to wait, or as the case's fault says."""
-        found = (each for each in self.script.injectors if isinstance(each, SignalFault) and each.at[0] == step)
+        found = (each for each in self.script.injectors if isinstance(each, SignalFault) and each.targets(step, ACTION))
         fault = next(found, None)
         delivery = None if fault is None else fault.delivery
         if delivery is not Delivery.EARLY:
@@ -432,13 +481,13 @@ class CaseRunner:
         elif delivery is Delivery.LATE:
             await self.script.lifted.wait()
             await asyncio.sleep(0.001)  # the operator's retry goes first
-        accepted = await self._signal(step)
+        accepted = await send()
         if delivery is Delivery.BEFORE_KILL:
             self._kill()
         elif delivery is Delivery.REPEATED:
-            again = await self._signal(step)
+            again = await send()
             await self.script.lifted.wait()
-            if {again, await self._signal(step)} != {accepted}:
+            if {again, await send()} != {accepted}:
                 self.add_finding(f"S11: the repeated signal of {step} got another answer")
 
     async def _interrupt_timer(self, fault: SignalFault) -> None:
@@ -450,9 +499,9 @@ class CaseRunner:
         elif fault.delivery is Delivery.AFTER_ABORT:
             await self.abort()
 
-    async def _signal(self, step: str) -> bool:
+    async def _signal(self, saga_id: str, step: str, message: object) -> bool:
         try:
-            await self._environment.client.signal(self._saga_id, step, self._matrix.signals[step])
+            await self._environment.client.signal(saga_id, step, message)
         except AmendsError as error:
             if not isinstance(error, SignalNotExpectedError):
                 self.add_finding(f"the signal of {step} failed: {error}")
@@ -481,6 +530,14 @@ def _open(saga: saga_pb2.Saga) -> Iterator[saga_pb2.DeadLetter]:
     return (letter for letter in saga.dead_letters if not letter.HasField("close_time"))
 
 
+def _action_states(saga: saga_pb2.Saga) -> dict[str, str]:
+    return {
+        intent.step: saga_pb2.Intent.State.Name(intent.state).removeprefix("STATE_")
+        for intent in saga.intents
+        if intent.direction == saga_pb2.DIRECTION_ACTION
+    }
+
+
 T = TypeVar("T")
 
 
@@ -501,15 +558,23 @@ class Script:
     Args:
         injectors: The injectors, outermost first.
         controls: The actions available to them.
+        saga: The case's saga.
+        started: Called with each saga that it starts, directly or not.
 
     Attributes:
-        calls: Every attempt, in start order.
+        calls: Every attempt, in start order. Here and to the injectors, a step of another saga has its path.
+        relatives: The sagas that the saga has started, by id.
+        states: The latest state of each action, by step.
         incarnation: The number of the current coordinator, from 1.
     """
 
-    def __init__(self, injectors: Sequence[Injector], controls: Controls) -> None:
+    def __init__(
+        self, injectors: Sequence[Injector], controls: Controls, saga: AnySaga, started: Callable[[Relative], None]
+    ) -> None:
         self.injectors = tuple(injectors)
-        self._controls = controls
+        self._controls, self._saga, self._started = controls, saga, started
+        self.relatives: dict[str, Relative] = {}
+        self.states: dict[str, str] = {}
         self.calls: list[ObservedCall] = []
         self.incarnation = 1
         self._order = 0
@@ -530,7 +595,9 @@ class Script:
 
     async def call(self, site: CallSite, send: Send) -> Answer:
         """Wrap and record a call."""
+        site = replace(site, step=self._path(site.saga_id) + site.step)
         seen = ObservedCall(
+            saga_id=site.saga_id if site.saga_id in self.relatives else "",
             step=site.step,
             direction=site.direction,
             key=site.key,
@@ -553,12 +620,19 @@ class Script:
 
     async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
         """Wrap a ledger write."""
+        call = site.parent_call
+        path = self._path(site.parent_saga_id) + (path_of(*call) if call else HANDLER) if site.parent_saga_id else ""
+        site = with_path(site, path)
         for injector in self.injectors:
             await injector.before_write(self._controls, site)
         result = await commit()
         for change in site.changes:
             if change.state == "WAITING":
                 self.waiting[change.step].set()
+            if change.direction == ACTION:
+                self.states[change.step] = change.state
+        if path:
+            await self._follow(site, path)
         for injector in self.injectors:
             await injector.after_write(self._controls, site)
         return result
@@ -566,7 +640,47 @@ class Script:
     def commit(self, site: CallSite) -> None:
         """In a participant, just before a guard commits."""
         for injector in self.injectors:
-            injector.before_commit(site)
+            injector.before_commit(replace(site, step=self._path(site.saga_id) + site.step))
+
+    def calls_of(self, saga_id: str) -> list[ObservedCall]:
+        """Return the attempts and the children of one saga, in start order and without its path."""
+        owner, path = saga_id if saga_id in self.relatives else "", self._path(saga_id)
+        calls = (*self.calls, *(each.call for each in self.relatives.values() if each.call))
+        own = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
+        return sorted(own, key=lambda call: call.order)
+
+    def _path(self, saga_id: str) -> str:
+        return self.relatives[saga_id].path if saga_id in self.relatives else ""
+
+    async def _follow(self, site: WriteSite, path: str) -> None:
+        """Record the first and the last write of a saga that another has started."""
+        if site.saga_id not in self.relatives:
+            self.relatives[site.saga_id] = self._new_relative(site, path)
+            self._started(self.relatives[site.saga_id])
+        call = self.relatives[site.saga_id].call
+        if call is not None and not call.outcome and site.state in EITHER:
+            call.outcome, call.end_order = SEALED if site.state == COMPENSATED else SUCCEEDED, self._next()
+            for injector in self.injectors if call.outcome == SUCCEEDED else ():
+                await injector.child_committed(self._controls, call.step, call.direction)
+
+    def _new_relative(self, site: WriteSite, path: str) -> Relative:
+        now_s, parent = asyncio.get_running_loop().time(), self.relatives.get(site.parent_saga_id)
+        relative = Relative(saga_id=site.saga_id, parent_id=site.parent_saga_id, saga=None, path=path, begin_s=now_s)
+        if site.parent_call is None:
+            return relative
+        (name, direction), saga = site.parent_call, (parent and parent.saga) or self._saga
+        steps = {step.name: step for step in (*saga.steps, *saga.steps_once_compensated)}
+        step = steps.get(name.partition(".")[0])  # A handler may start a saga that the matrix does not know.
+        if step is None or (child := child_of(step, compensation=direction != ACTION)) is None:
+            return relative
+        owner = parent.saga_id if parent else ""
+        call = ObservedCall(
+            saga_id=owner, step=self._path(owner) + name, direction=direction, key=path, attempt=1, order=self._next()
+        )
+        call.is_child = True
+        if child.detached:
+            call.outcome, call.end_order = SUCCEEDED, self._next()
+        return replace(relative, saga=child.saga, call=call)
 
     async def _answer(self, site: CallSite, send: Send) -> Answer:
         for injector in reversed(self.injectors):

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from amends._definition.saga import Saga
-from amends._definition.steps import Step, StepKind, ancestors_of
+from amends._definition.saga import Saga, has_handler, timeout_of
+from amends._definition.steps import Step, StepKind, ancestors_of, child_of
 from amends._shared.step_forms import Form, form_of
-from amends._shared.waits import DEFAULT_SAGA_TIMEOUT
 from amends.testing._matrix import catalogue, faults
+from amends.testing._matrix.family import HANDLER, below, path_of
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
 from amends.v1 import annotations_pb2
 
@@ -32,6 +33,8 @@ FORWARD, BACK, EITHER = frozenset({COMMITTED}), frozenset({COMPENSATED}), frozen
 
 NO_FAULT = "no-fault"
 
+_TRANSIENT = frozenset(fault.name for fault in (*catalogue.TRANSIENT, *catalogue.SIGNAL_DELIVERED))
+
 SHORT_TIMEOUT_S = 60.0
 """A saga whose sleeps leave less of its timeout may roll back on a transient fault."""
 
@@ -42,7 +45,7 @@ class FaultCase:
 
     Attributes:
         saga: The saga's name.
-        step: The affected step, or "" in the case without a fault.
+        step: The affected step, or "" in the case without a fault. A child's step has a path, as in "ship.0~charge".
         call: "action", "compensation", "null-compensation", "lookup", "lookup-of-nothing", "signal" or "sleep".
         fault: The fault's name.
         story: A one-sentence description of the fault.
@@ -120,7 +123,8 @@ class Record:
         """The steps that ran."""
         called = {call.step.partition(".")[0] for call in self.calls}
         begun = {name for name, state in self.actions.items() if state != "SKIPPED"}
-        return [step for step in self.all_steps if step.name in (called if step.has_action else begun)]
+        is_called = {step.name: step.has_action and not child_of(step) for step in self.all_steps}
+        return [step for step in self.all_steps if step.name in (called if is_called[step.name] else begun)]
 
     def rejected(self, step: AnyStep) -> list[int]:
         """Return the numbers of a step's rejected items. A step that is no fan-out counts as item 0."""
@@ -155,7 +159,7 @@ class Cases:
         self._end = COMMITTED if record is None else record.state
         self._ran = (*saga.steps, *saga.steps_once_compensated) if record is None else tuple(record.steps)
         forms = [step.options.form for step in saga.steps if self._can_roll_back(step)]
-        spare = (saga.timeout or DEFAULT_SAGA_TIMEOUT) - sum((each.sleep.ToTimedelta() for each in forms), timedelta())
+        spare = timeout_of(saga) - sum((each.sleep.ToTimedelta() for each in forms), timedelta())
         self._short_timeout = spare.total_seconds() < SHORT_TIMEOUT_S
 
     def baseline(self) -> FaultCase:
@@ -164,9 +168,10 @@ class Cases:
 
     def all(self) -> Iterator[FaultCase]:
         """Yield the baseline and the cases of every step on the path."""
-        yield self.baseline()
-        for step in self.steps():
-            yield from self._of_step(step)
+        cases = [case for step in self.steps() for case in self._of_step(step)]
+        yield from (self.baseline(), *cases)
+        if has_handler(self._saga):
+            yield from _handler_cases(cases)
 
     def following(self, new: Sequence[AnyStep]) -> Iterator[FaultCase]:
         """Yield the cases of the new steps that a rejection leads to."""
@@ -175,12 +180,14 @@ class Cases:
 
     def steps(self) -> list[AnyStep]:
         """Return the steps on the path, and the `on_compensated` steps that any rollback of it runs."""
-        after = self._saga.steps_once_compensated if self._end == COMMITTED and self._any_rollback() else ()
+        after = self._saga.steps_once_compensated if self._end == COMMITTED and self.any_rollback() else ()
         return list(dict.fromkeys((*self._ran, *(step for step in after if step.options.when is None))))
 
     def may_branch_at(self, step: AnyStep, unseen: Sequence[AnyStep]) -> bool:
         """Whether a rejection of this step, or the timeout of this wait, may lead to one of the unseen steps."""
         if self._rejected(step):
+            return False
+        if (child := child_of(step)) and Cases(child.saga).any_rollback() is None:
             return False
         if step.options.best_effort or step.continues_on_timeout:
             return bool(unseen)
@@ -197,6 +204,8 @@ class Cases:
 
     def _by_form(self, step: AnyStep) -> Iterator[FaultCase]:
         match form_of(step.options.form):
+            case Form.CALL if child_of(step):
+                yield from self._child_action(step)
             case Form.CALL if not step.has_action:  # an effect, which the client performs
                 yield from self._compensations(step)
             case Form.CALL | Form.POLL:
@@ -221,6 +230,48 @@ class Cases:
             yield from self._compensations(step)
         if self._has_lookup(step) and self._can_roll_back(step):
             yield from self._lookups(step)
+
+    def _child_action(self, step: AnyStep) -> Iterator[FaultCase]:
+        if step.begins_once_compensated:
+            if (rolled_back := self.any_rollback() if self._end == COMMITTED else tuple) is not None:
+                yield from self._child(step, ACTION, BACK, rolled_back)
+            return
+        is_early = self._can_roll_back(step)
+        for case in self._child(step, ACTION, FORWARD, tuple):
+            # The child's own cases say how it may end. Only a transient fault is sure to leave the parent alone.
+            is_transient = case.fault in _TRANSIENT and all(map(self._outlasts_faults, (step, *step.after)))
+            if is_early and case.ends == BACK and self._can_reject(step) and step.kind is not StepKind.PIVOT:
+                yield case
+            else:
+                is_sure = not is_early or (case.ends == FORWARD and is_transient)
+                yield replace(case, ends=FORWARD if is_sure else EITHER)
+        if step.kind is StepKind.COMPENSATABLE:
+            yield from self._compensations(step)
+
+    def _child(
+        self, step: AnyStep, direction: str, ends: frozenset[str], before: InjectorFactory
+    ) -> Iterator[FaultCase]:
+        """Yield the cases of a call that is a saga, then the child's own. During a rollback, all have these `ends`."""
+        child, target = child_of(step, compensation=direction == COMPENSATION), _target(step)
+        assert child is not None
+        path, inner = path_of(target, direction), Cases(child.saga)
+        for fault in catalogue.AROUND_CHILD:
+            yield self._case(step, direction, fault, ends, before=before)
+        must_succeed = not (child.detached or step.options.best_effort) and (
+            ends == BACK or not self._can_roll_back(step)
+        )
+        if must_succeed and (rejection := inner.any_rollback()) is not None:
+            refused = self._case(step, direction, catalogue.REFUSED_UNTIL_PARKED, ends, before=before)
+            yield replace(refused, troubles=_both(below(path, rejection), before))
+        for case in list(inner.all())[1:]:
+            yield replace(
+                case,
+                saga=self._saga.name,
+                step=path + case.step,
+                ends=case.ends if ends == FORWARD else ends,
+                troubles=_both(below(path, case.troubles), before),
+                setup=_both(below(path, case.setup), before),
+            )
 
     def latest_rollbacks(self) -> dict[str, InjectorFactory]:
         """Return the faults that force a rollback after each last compensatable step, by step name."""
@@ -274,6 +325,8 @@ class Cases:
         """Yield cases in which an action arrives during or after its compensation."""
         rolled_back = self._rollback_after(step)
         yield self._case(step, ACTION, catalogue.DUPLICATE_AFTER_UNDO, BACK, before=rolled_back)
+        if child_of(step, compensation=True):
+            return  # no single call is the compensation
         if not self._has_lookup(step):
             yield self._case(step, ACTION, catalogue.LATE_BESIDE_UNDO, EITHER)
             yield self._case(step, ACTION, catalogue.LATE_RACES_UNDO, EITHER)
@@ -282,11 +335,14 @@ class Cases:
 
     def _compensations(self, step: AnyStep) -> Iterator[FaultCase]:
         rolled_back, never_arrives = self._rollback_after(step), _never_arrives(step)
+        if child_of(step, compensation=True):
+            yield from () if 0 in self._rejected(step) else self._child(step, COMPENSATION, BACK, rolled_back)
+            return
         others = (catalogue.LATE_UNDO, *catalogue.UNTIL_PARKED, catalogue.ABORTED_DURING, catalogue.DUPLICATE_RACES)
         if 0 not in self._rejected(step):
             for fault in (*catalogue.TRANSIENT, *others):
                 yield self._case(step, COMPENSATION, fault, BACK, before=rolled_back)
-        if not step.has_action or self._has_lookup(step):
+        if not step.has_action or child_of(step) or self._has_lookup(step):
             return  # the step's outcome is known by the time it is compensated
         of_nothing = (*catalogue.LOST, *catalogue.DUPLICATED, *catalogue.KILLED, catalogue.REFUSED_UNTIL_PARKED)
         for fault in (*of_nothing, catalogue.DUPLICATE_RACES):
@@ -301,12 +357,13 @@ class Cases:
         yield self._case(step, ACTION, catalogue.LATE_RACES_LOOKUP, EITHER)
 
     def _once_compensated(self, step: AnyStep) -> Iterator[FaultCase]:
-        rolled_back = self._any_rollback() if self._end == COMMITTED else tuple
+        rolled_back = self.any_rollback() if self._end == COMMITTED else tuple
         if rolled_back is not None:
             for fault in (*catalogue.TRANSIENT, *catalogue.UNTIL_PARKED, catalogue.DUPLICATE_RACES):
                 yield self._case(step, ACTION, fault, BACK, before=rolled_back)
 
-    def _any_rollback(self) -> InjectorFactory | None:
+    def any_rollback(self) -> InjectorFactory | None:
+        """Return the faults that force the earliest rollback, or None if no step can be rejected."""
         refusing = [each for each in self._ran if self._can_reject(each)]
         refusing = [each for each in refusing if self._surely_runs(each)] or refusing
         return rejection_of(refusing[0]) if refusing else None
@@ -317,7 +374,8 @@ class Cases:
         refusing = [each for each in later if self._surely_runs(each)]
         if not step.has_action:
             refusing = refusing or later
-        return rejection_of(refusing[-1]) if refusing else lambda: (faults.SoftAbort(_target(step), persistent=True),)
+        abort = faults.AbortAtCommit if child_of(step) else faults.SoftAbort
+        return rejection_of(refusing[-1]) if refusing else lambda: (abort(_target(step), persistent=True),)
 
     def _rollback_after(self, step: AnyStep) -> InjectorFactory:
         return self._rolled_back(step) if self._end == COMMITTED else tuple
@@ -331,6 +389,8 @@ class Cases:
     def _can_reject(self, step: AnyStep) -> bool:
         """Whether a failure of this step rolls the saga back."""
         never_fails = step.continues_on_timeout or form_of(step.options.form) in (Form.SLEEP, Form.UNDO_ONLY)
+        if child := child_of(step):
+            never_fails = Cases(child.saga).any_rollback() is None
         return self._can_roll_back(step) and not (step.options.best_effort or never_fails)
 
     def _can_roll_back(self, step: AnyStep) -> bool:
@@ -384,6 +444,23 @@ class Cases:
         )
 
 
+def _handler_cases(cases: Sequence[FaultCase]) -> Iterator[FaultCase]:
+    """Yield the faults at a saga's dead letter handler. The first of its cases that parks a call leads there."""
+    own = [case for case in cases if "~" not in case.step]
+    parking = [case for case in own if case.fault == catalogue.REFUSED_UNTIL_PARKED.name]
+    parking += [case for case in reversed(own) if case.fault == "request-always-lost"]  # at a pivot
+    step = f"{HANDLER}on_dead_letter"
+    for start in sorted(parking, key=lambda case: case.call != COMPENSATION)[:1]:
+        for fault in (*catalogue.TRANSIENT, *catalogue.UNTIL_PARKED, catalogue.DUPLICATE_RACES):
+            troubles = _both(partial(fault.injectors, step, ACTION), start.troubles)
+            aimed = replace(start, step=step, call=ACTION, fault=fault.name, story=fault.story)
+            yield replace(aimed, troubles=troubles, setup=start.troubles)
+
+
+def _both(first: InjectorFactory, second: InjectorFactory) -> InjectorFactory:
+    return lambda: (*first(), *second())
+
+
 def _may_overlap(one: AnyStep, other: AnyStep) -> bool:
     return one.name not in ancestors_of(other.after) and other.name not in ancestors_of(one.after)
 
@@ -393,7 +470,9 @@ def _target(step: AnyStep, item: int = 0) -> str:
 
 
 def rejection_of(step: AnyStep) -> InjectorFactory:
-    """Return the injectors that reject a step, or let a wait time out."""
+    """Return the injectors that reject a step, roll its child back, or let a wait time out."""
+    if child := child_of(step):
+        return below(path_of(_target(step), ACTION), Cases(child.saga).any_rollback() or tuple)
     if not step.has_action:
         return lambda: (faults.SignalFault(step.name, faults.Delivery.LATE),)
     return lambda: (faults.Refused(_target(step), sealed=True, persistent=True),)

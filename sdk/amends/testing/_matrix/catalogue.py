@@ -148,6 +148,9 @@ ABORTED = (
     FaultKind("abort-after", "the saga is aborted as soon as the answer is recorded", _once(faults.AbortAfter)),
 )
 
+AROUND_CHILD = tuple(fault for fault in (*KILLED, *ABORTED) if fault.name.endswith(("intent", "record", "abort-after")))
+"""The faults of a call that is a saga. They need no request, and "the reply" is that the child has started."""
+
 LOST_THEN_REJECTED = FaultKind(
     "lost-then-rejected",
     "the work is done, the reply is lost, and the next attempt gets an unsealed rejection",

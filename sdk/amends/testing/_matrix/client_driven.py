@@ -98,6 +98,7 @@ class Recording(Fragment):
             if self.saga_id not in ("", request.saga_id):
                 raise DefinitionError("the program of a fault matrix must open only one saga")
             self.saga_id, self.resumes = request.saga_id, self.resumes or request.resume
+            self._scope.has_handler |= request.HasField("on_dead_letter")
             self.timeout = request.timeout.ToTimedelta() or None
             return
         if isinstance(request, pb.AnnounceStepRequest):
@@ -343,7 +344,7 @@ class ProgramCases(Cases):
     def _rolled_back(self, step: AnyStep) -> InjectorFactory:
         return lambda: (AbortBeforeCommit(),)
 
-    def _any_rollback(self) -> InjectorFactory:
+    def any_rollback(self) -> InjectorFactory:
         return lambda: (AbortBeforeCommit(),)
 
 

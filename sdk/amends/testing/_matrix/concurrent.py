@@ -19,6 +19,7 @@ from amends.errors import DefinitionError
 from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import EITHER, AnySaga, Cases, FaultCase, InjectorFactory
 from amends.testing._matrix.client_driven import AbortBeforeCommit, ProgramRunner, Recording
+from amends.testing._matrix.family import signal_steps
 from amends.testing._matrix.faults import COMPENSATION
 from amends.testing._matrix.races import Search, explore, open_world, run_scheduled
 from amends.testing._matrix.report import Result, findings_of
@@ -90,9 +91,9 @@ class ConcurrentSagas:
         self._spec = MatrixSpec(
             Recording(self.name), None, cast("WorldMaker", world), frozenset(forbid), signals, metadata
         )
-        waits = [step for saga in sagas for step in saga.steps if step.options.signal_class]
-        names = {step.name for step in waits}
-        if signals.keys() | {step.name for step in waits if step.continues_on_timeout} != names:
+        waits = [wait for saga in sagas for wait in signal_steps(saga)]
+        names = {name for name, _ in waits}
+        if signals.keys() | {name for name, step in waits if step.continues_on_timeout} != names:
             raise DefinitionError(f"signals= must have exactly the wait_for steps of the sagas: {sorted(names)}")
         self._plans = {case.name: (case, plan) for case, plan in self._all_plans()}
 
@@ -174,7 +175,7 @@ class ConcurrentSagas:
             program = partial(_run_program, cast("Program", member))
             return ProgramRunner(replace(spec, signals={}), program, case, seed=seed)
         saga, given = pair
-        signals = {step.name: spec.signals[step.name] for step in saga.steps if step.name in spec.signals}
+        signals = {name: spec.signals[name] for name, _ in signal_steps(saga) if name in spec.signals}
         return CaseRunner(replace(spec, saga=saga, input=given, signals=signals), case, seed=seed)
 
 
@@ -260,11 +261,15 @@ class _Together:
 
     async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
         """See `Fault`."""
-        if (found := self._owner(site.saga_id)) is None:
+        if (found := self._owner(site.parent_saga_id or site.saga_id)) is None:
             return await commit()
         runner, lane = found
         result = await runner.script.write(site, commit)
-        if site.state in EITHER and all(change.state != "PENDING" for change in site.changes):
+        if (
+            site.saga_id == runner.saga_id
+            and site.state in EITHER
+            and all(change.state != "PENDING" for change in site.changes)
+        ):
             self._scheduler.finish(lane)
         return result
 
@@ -273,4 +278,4 @@ class _Together:
 
     def _owner(self, saga_id: str) -> tuple[CaseRunner, Lane] | None:
         pairs = zip(self._runners, self._scheduler.lanes, strict=False)  # the lanes open after the coordinator starts
-        return next(((runner, lane) for runner, lane in pairs if runner.saga_id == saga_id), None)
+        return next((pair for pair in pairs if saga_id in (pair[0].saga_id, *pair[0].script.relatives)), None)

@@ -38,7 +38,7 @@ class Controls(Protocol):
 
     @property
     def deadline_s(self) -> float:
-        """The saga's deadline, on the loop's clock."""
+        """The deadline of the saga that has the case's step, on the loop's clock."""
         ...
 
     @property
@@ -111,6 +111,9 @@ class Injector:
 
     async def after_write(self, controls: Controls, site: WriteSite) -> None:
         """Run after a ledger write."""
+
+    async def child_committed(self, controls: Controls, step: str, direction: str) -> None:
+        """Run after the write that commits the child of a call."""
 
     def before_commit(self, site: CallSite) -> None:
         """In the participant, just before a guard commits."""
@@ -409,6 +412,14 @@ class AbortAfter(_WriteInjector):
 
     async def inject(self, controls: Controls) -> None:
         controls.abort_soon()
+
+
+class AbortAtCommit(Injector):
+    """A client aborts the saga when a step's child has committed, before the saga learns of that."""
+
+    async def child_committed(self, controls: Controls, step: str, direction: str) -> None:
+        if self.fires(step, direction):
+            await controls.abort()
 
 
 class Delivery(Enum):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import combinations, product
 from typing import TYPE_CHECKING, Any
 
 from amends._definition.steps import StepKind, ancestors_of
@@ -28,7 +29,8 @@ class ObservedCall:
     `order` and `end_order` share one counter across all calls. `outcome` is "" if the coordinator was killed before the
     answer. `incarnation` is the number of that coordinator. `replies` has the handler's own outcome for each copy that
     reached it, whatever the coordinator heard. `after_fault` is whether a fault had fired before the attempt began.
-    `visits` are the failure points that the handler reached.
+    `visits` are the failure points that the handler reached. `saga_id` is empty for the case's own saga. `is_child`
+    marks a child saga, which lasts from its first write to its last.
     """
 
     step: str
@@ -42,6 +44,8 @@ class ObservedCall:
     visits: list[Visit] = field(default_factory=list["Visit"])
     replies: list[str] = field(default_factory=list[str])
     after_fault: bool = False
+    saga_id: str = ""
+    is_child: bool = False
 
     def __str__(self) -> str:
         return f"{self.step}/{self.direction} (attempt {self.attempt})"
@@ -164,6 +168,15 @@ def _newest_first(seen: History) -> Iterator[str]:
             )
 
 
+def _children_end_first(seen: History) -> Iterator[str]:
+    for step in seen.saga.steps:
+        children = [call for each in (ACTION, COMPENSATION) for call in seen.of(step.name, each) if call.is_child]
+        undos = [call for name in sorted(ancestors_of(step.after)) for call in seen.of(name, COMPENSATION)]
+        for child, undo in product(children, undos):
+            if child.order < undo.order < (child.end_order or math.inf):
+                yield f"{undo} began before the child of {child.step} had ended"
+
+
 def _abort_is_kept(seen: History) -> Iterator[str]:
     if seen.abort_accepted and seen.state == "COMMITTED":
         yield "an abort was accepted, and the saga is COMMITTED"
@@ -177,8 +190,9 @@ def _overlaps(earlier: ObservedCall, later: ObservedCall) -> bool:
     """Whether two calls of one coordinator overlapped.
 
     A killed coordinator's calls may still be running; the participant contract allows that overlap.
+    A child may also outlast the compensations of steps that it does not depend on.
     """
-    if earlier.incarnation != later.incarnation or earlier.end_order is None:
+    if earlier.incarnation != later.incarnation or earlier.end_order is None or earlier.is_child or later.is_child:
         return False
     return earlier.order < later.order < earlier.end_order
 
@@ -190,5 +204,6 @@ _CHECKS: Iterable[tuple[str, Callable[[History], Iterator[str]]]] = (
     ("S4", _skipped_means_no_call),
     ("S5", _no_concurrent_compensation),
     ("S5", _newest_first),
+    ("S5", _children_end_first),
     ("S10", _abort_is_kept),
 )

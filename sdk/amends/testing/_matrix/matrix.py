@@ -25,6 +25,7 @@ from amends.testing._matrix.cases import (
 from amends.testing._matrix.client_driven import ProgramCases, ProgramRunner, Recording, with_positions
 from amends.testing._matrix.concurrent import ConcurrentSagas, ConcurrentWorldMaker, Member, members_of
 from amends.testing._matrix.discovery import Recorder
+from amends.testing._matrix.family import signal_steps
 from amends.testing._matrix.faults import AllRefused
 from amends.testing._matrix.paths import Explorer
 from amends.testing._matrix.races import open_world, race_of, run_with_races
@@ -78,6 +79,7 @@ class FaultMatrix(Generic[In, Out]):
         forbid: Traits that fail a case even though the saga ended correctly.
         signals: For each `wait_for` and `wait_for_first` step, by name, a signal with which the saga commits. A wait
             with `on_timeout="continue"` may be left out. It then times out, so that its other branch is tested.
+            The name of a child's wait starts with the name of its saga, as in "shipment.delivered".
         metadata: The saga's metadata, as for `SagaClient.start`.
         scenarios: Further inputs and worlds, each with its outcome. The calls that they reach get faults too.
     """
@@ -103,8 +105,8 @@ class FaultMatrix(Generic[In, Out]):
             if any(each.name == scenario.name for each in self.scenarios[:number]):
                 raise DefinitionError(f"two scenarios are named {scenario.name!r}")
             self._check_scenario(scenario)
-        waits = {step.name for step in saga.steps if step.options.signal_class}
-        if self.signals.keys() | {step.name for step in saga.steps if step.continues_on_timeout} != waits:
+        waits = dict(signal_steps(saga))
+        if self.signals.keys() | {name for name, step in waits.items() if step.continues_on_timeout} != waits.keys():
             raise DefinitionError(f"signals= must have exactly the wait_for steps of {saga.name!r}: {sorted(waits)}")
 
     @staticmethod
@@ -353,7 +355,7 @@ class FaultMatrix(Generic[In, Out]):
         return Cases(self.saga, record)
 
     def _check_scenario(self, scenario: Scenario[Any]) -> None:
-        waits = {step.name for step in self.saga.steps if step.options.signal_class}
+        waits = {name for name, _ in signal_steps(self.saga)}
         if scenario.program is not None:
             raise DefinitionError(f"scenario {scenario.name!r}: only a client-driven matrix takes program=")
         if unknown := set(scenario.signals or ()) - waits:

@@ -90,9 +90,7 @@ class Explorer:
         """Return the cases. A listed step that only another path runs has its cases there."""
         moved = set[str]() if self._own_steps is None else self._ran - self._own_steps
         return tuple(
-            case
-            for case in self._cases.values()
-            if case.scenario or case.rejections or case.step.partition(".")[0] not in moved
+            case for case in self._cases.values() if case.scenario or case.rejections or _own_step(case) not in moved
         )
 
     def not_run(self) -> Iterator[str]:
@@ -100,14 +98,17 @@ class Explorer:
         calls = calls_of(self.cases(), self._recorder)
 
         def is_called(step: str, direction: str) -> bool:
-            aimed = (each for each in calls if each.typical.step.partition(".")[0] == step)
-            return any(each.attempts for each in aimed if each.typical.direction == direction)
+            aimed = (each for each in calls if _own_step(each.typical) == step)
+            return any(each.attempts for each in aimed if _own_direction(each.typical) == direction)
 
         for name, step in self._steps.items():
             if name not in self._ran and not is_called(name, ACTION):
                 yield f"{name}/{ACTION}"
             if step.kind is StepKind.COMPENSATABLE and not is_called(name, COMPENSATION):
                 yield f"{name}/{COMPENSATION}"
+        inner = [each for each in calls if "~" in each.typical.step and each.typical.call in (ACTION, COMPENSATION)]
+        ran = {(each.typical.step, each.typical.call) for each in inner if each.attempts}
+        yield from sorted(map("/".join, {(each.typical.step, each.typical.call) for each in inner} - ran))
 
     def _follow_rejections(self, root: _Path) -> None:
         """Reject each step in turn, breadth first, and add the cases of the steps that this leads to."""
@@ -145,7 +146,7 @@ class Explorer:
         """Put cases on a path, without the faults that would repeat what their method has been through."""
         tested = {step.name for step in record.all_steps if _method(step, record) in self._methods}
         for case in cases:
-            if case.fault == NO_FAULT or (case.fault in REDUNDANT_FAULTS and case.step.partition(".")[0] in tested):
+            if case.fault == NO_FAULT or (case.fault in REDUNDANT_FAULTS and _own_step(case) in tested):
                 continue
             yield _on_path(case, start)
 
@@ -170,6 +171,16 @@ class Explorer:
         if new and record.is_usable:
             start = replace(start, rejections=(*start.rejections, f"{start.step}-compensated"))
             self._add(self._placed(self._cases_for(record).following(new), start, record), record, new)
+
+
+def _own_step(case: FaultCase) -> str:
+    """Return the saga's step that has the case's call, or whose child has."""
+    return case.step.partition("~")[0].removesuffix("-undo").partition(".")[0]
+
+
+def _own_direction(case: FaultCase) -> str:
+    call, is_in_child, _ = case.step.partition("~")
+    return case.direction if not is_in_child else COMPENSATION if call.endswith("-undo") else ACTION
 
 
 def _on_path(case: FaultCase, start: FaultCase) -> FaultCase:

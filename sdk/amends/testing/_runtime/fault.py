@@ -75,12 +75,16 @@ class WriteSite:
         state: The saga's new state: an `amends.v1.Saga.State` name without its prefix.
         changes: The intents that the write adds or changes.
         verb: The command behind the write, such as "abort" or "retry". Empty for the coordinator's own decisions.
+        parent_saga_id: The saga that started this one, if any.
+        parent_call: The step and direction of the parent's call. None for a saga that calls a dead letter handler.
     """
 
     saga_id: str
     state: str
     changes: tuple[Change, ...]
     verb: str = ""
+    parent_saga_id: str = ""
+    parent_call: tuple[str, Direction] | None = None
 
     def __str__(self) -> str:
         return ", ".join((self.verb or self.state, *map(str, self.changes)))

@@ -151,4 +151,12 @@ def _write_site(write: LedgerWrite) -> WriteSite:
         )
         for intent in write.intents
     )
-    return WriteSite(saga_id=write.saga.id, state=write.saga.state.value, changes=changes, verb=write.verb)
+    parent = write.saga.links and write.saga.links.parent
+    return WriteSite(
+        saga_id=write.saga.id,
+        state=write.saga.state.value,
+        changes=changes,
+        verb=write.verb,
+        parent_saga_id=parent.saga_id if parent else "",
+        parent_call=(parent.step, Direction(parent.direction.value.lower())) if parent and parent.step else None,
+    )

@@ -19,6 +19,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from amends._client.client import SagaClient
+from amends._client.notices import blocked_child
 from amends._client.transport import Transport
 from amends.errors import AmendsError
 from amends.testing._runtime.fault import NoFault
@@ -212,8 +213,10 @@ class Rehearsal:
     async def settled(self, saga_id: str) -> saga_pb2.Saga:
         """Wait until the saga cannot change without an operator, and return it with its intents.
 
+        This includes the calls of its dead letter handler, but not its detached children.
+
         Raises:
-            OperatorRequiredError: The saga is still `RUNNING` and needs an operator.
+            OperatorRequiredError: The saga is still `RUNNING` and needs an operator, or waits for a child that does.
             SagaNotFoundError: No saga has this ID.
             CoordinatorFailedError: The coordinator stopped and was not replaced.
         """
@@ -222,7 +225,8 @@ class Rehearsal:
             self._changed.clear()
             await self._changed.wait()
         saga = await self.client.get(saga_id)
-        if saga.state == saga_pb2.Saga.STATE_RUNNING:
+        is_blocked = saga.state == saga_pb2.Saga.STATE_COMPENSATING and blocked_child(saga)
+        if saga.state == saga_pb2.Saga.STATE_RUNNING or is_blocked:
             raise OperatorRequiredError(saga, self.timeline())
         return saga
 
@@ -380,7 +384,7 @@ class CoordinatorFailedError(AmendsError):
 
 
 class OperatorRequiredError(AmendsError):
-    """The saga cannot continue without an operator. Retry or resolve the dead letters in `saga`."""
+    """The saga cannot continue without an operator. Retry or resolve the dead letters in `saga` or its child."""
 
     def __init__(self, saga: saga_pb2.Saga, timeline: str) -> None:
         open_ones = ", ".join(
@@ -388,7 +392,7 @@ class OperatorRequiredError(AmendsError):
             for letter in saga.dead_letters
             if not letter.HasField("close_time")
         )
-        super().__init__(f"saga {saga.saga_id!r} needs an operator: {open_ones}\n{timeline}")
+        super().__init__(f"saga {saga.saga_id!r} needs an operator: {open_ones or blocked_child(saga)}\n{timeline}")
         self.saga = saga
 
 
@@ -402,14 +406,34 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     if record is None:
         return True
     saga = record.stored.saga
+    if saga.plan.on_dead_letter is not None and saga.dead_letters:
+        has_started_all = saga.links is not None and saga.links.notified == len(saga.dead_letters)
+        if not (has_started_all and all(is_settled(store, each) for each in _handler_sagas(store, saga_id))):
+            return False
+    calls = [intent for intent in saga.intents if intent.awaits_child]
+    if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in calls):
+        return False
+    active = any(intent.in_flight or intent.waiting for intent in saga.intents)
+    if calls:  # The saga's timeout would only abort these children. A saga that has ended stays due, against retention.
+        return not active and (saga.state.ended or saga.due_time in (None, saga.deadline_time))
     if saga.state.value == "COMPENSATION_FAILED":
         return True
     if saga.state.ended or not saga.attention_required:
         return saga.state.ended and saga.due_time is None
     # Past the point of no return, a parked saga's timeout only opens another dead letter.
-    active = any(intent.in_flight or intent.waiting for intent in saga.intents)
     only_timeout_due = saga.point_of_no_return_passed and saga.due_time == saga.deadline_time
     return not active and (saga.due_time is None or only_timeout_due)
+
+
+def _is_blocked(store: MemoryStore, child_id: str) -> bool:
+    record = store.records.get(cast("Any", child_id))
+    return record is not None and not record.stored.saga.state.ended and is_settled(store, child_id)
+
+
+def _handler_sagas(store: MemoryStore, saga_id: str) -> list[str]:
+    sagas = (record.stored.saga for record in store.records.values())
+    parents = ((saga.id, saga.links and saga.links.parent) for saga in sagas)
+    return [each for each, parent in parents if parent and parent.saga_id == saga_id and not parent.step]
 
 
 TARGET = "rehearsal:7070"

@@ -1,0 +1,74 @@
+"""Follows the sagas that a case's saga starts: its descendants, and those that call a dead letter handler.
+
+A case names their steps by path, such as "ship.0~charge", "ship-undo~refund" or "dead-letter~on_dead_letter". A new
+child of the same call has the same path. To its parent's invariants, a child is one attempt of that call.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from amends._definition.steps import calls_of
+from amends.testing._matrix.faults import ACTION
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from amends._definition.saga import Saga
+    from amends._definition.steps import Step
+    from amends.testing._matrix.faults import Injector
+    from amends.testing._matrix.invariants import ObservedCall
+    from amends.testing._runtime.fault import WriteSite
+
+HANDLER = "dead-letter~"
+"""The path of the sagas that call a handler. No step name has a hyphen."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Relative:
+    """A saga that another has started.
+
+    Attributes:
+        saga: Its definition, or None if it calls a handler.
+        path: What precedes the names of its steps.
+        call: Its parent's call. None if it calls a handler.
+    """
+
+    saga_id: str
+    parent_id: str
+    saga: Saga[Any, Any] | None
+    path: str
+    begin_s: float
+    call: ObservedCall | None = None
+
+
+def path_of(step: str, direction: str) -> str:
+    """Return what a child's path adds to its parent's."""
+    return f"{step}~" if direction == ACTION else f"{step}-undo~"
+
+
+def below(path: str, make: Callable[[], tuple[Injector, ...]]) -> Callable[[], tuple[Injector, ...]]:
+    """Aim a child's injectors at the child that has this path."""
+
+    def aimed() -> tuple[Injector, ...]:
+        injectors = make()
+        for each in injectors:
+            each.at = (path + each.at[0], each.at[1])
+        return injectors
+
+    return aimed
+
+
+def with_path(site: WriteSite, path: str) -> WriteSite:
+    """Return a write with its steps named as a case names them."""
+    return replace(site, changes=tuple(replace(each, step=path + each.step) for each in site.changes)) if path else site
+
+
+def signal_steps(saga: Saga[Any, Any], prefix: str = "") -> Iterator[tuple[str, Step[Any, Any]]]:
+    """Yield the waits of a saga and its descendants by their keys in `signals=`, such as "shipment.delivered"."""
+    for step in (*saga.steps, *saga.steps_once_compensated):
+        if step.options.signal_class:
+            yield prefix + step.name, step
+        for child in filter(None, (call.method.child for call in calls_of(step))):
+            yield from signal_steps(child.saga, f"{child.saga.name}.")

@@ -1,0 +1,1 @@
+"""Child sagas, dead letter handlers and sleeps from data, from the builder to the coordinator."""
