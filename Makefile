@@ -66,6 +66,10 @@ examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each
 stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embedded coordinator, and audit them
 	@$(RUN)/python -m django_shop.demo
 
+.PHONY: fulfilment-demo
+fulfilment-demo: $(VENV)/.ready ## Run four orders that fan out into shipment sagas, and audit them
+	@$(RUN)/python -m fulfilment.demo
+
 .PHONY: agent-demo
 agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
 	@$(RUN)/python -m agent_shop.demo

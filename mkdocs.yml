@@ -59,6 +59,7 @@ nav:
       - guides/defining-sagas.md
       - guides/running-sagas.md
       - guides/control-flow.md
+      - guides/child-sagas.md
       - guides/requests.md
       - guides/client-driven.md
       - guides/embedded.md

@@ -1,0 +1,1 @@
+"""Orders that fan out into shipment sagas. `make fulfilment-demo` runs them."""

@@ -1,0 +1,45 @@
+"""Runs the child saga guide, the handler of the dead letter guide, and `make fulfilment-demo`."""
+
+import pytest
+
+from amends.v1.saga_pb2 import DeadLetter, Saga
+from fulfilment.database import Entry, Ticket, open_database, sessions
+from fulfilment.demo import EXPECTED, ORDERS, audit
+from tests.support.docs.pages import DOCS, blocks
+
+GUIDE = DOCS / "guides" / "child-sagas.md"
+
+
+def test_guide(terminal):
+    terminal.follow(GUIDE)
+    assert "shipment" in terminal.run("amends check orders.py:order")
+    terminal.run("amends export orders.py:order --out exported")
+
+
+def test_dead_letter_handler(terminal):
+    terminal.follow(DOCS / "guides" / "dead-letters.md")
+    assert "alerts.Pager/Page" in terminal.run("amends check pager.py")
+
+
+@pytest.mark.crash
+def test_demo_ends_consistent(terminal):
+    assert terminal.run("python -m fulfilment.demo").endswith(blocks(GUIDE, "text")[0])
+
+
+def test_audit_finds_a_missing_refund_shipment_or_ticket(tmp_path):
+    orders = [Saga(saga_id=name, state=f"STATE_{state}") for name, state in EXPECTED.items()]
+    shipments = [Saga(parent_saga_id=name, definition_name="shipment") for name in ORDERS for _ in ORDERS[name].parcels]
+    with open_database(tmp_path / "fulfilment.db"), sessions() as session:
+        for order in (ORDERS[name] for name in EXPECTED if EXPECTED[name] == "COMMITTED"):
+            session.add(Entry(subject=order.name, account="confirmations", amount=1))
+            session.add_all(Entry(subject=each.label, account="cents", amount=each.cents) for each in order.parcels)
+            session.add_all(Entry(subject=each.label, account="bookings", amount=1) for each in order.parcels)
+        session.commit()
+        assert [audit(sagas) for sagas in (orders + shipments, orders + shipments[1:], [])] == [(0, 0), (0, 1), (0, 4)]
+        shipments[-1].dead_letters.append(DeadLetter(dead_letter_id="d", close_time={"seconds": 1}))
+        assert audit(orders + shipments) == (0, 1)
+        session.add_all(
+            [Ticket(dead_letter_id="d", text=""), Entry(subject="rejected/Oslo", account="cents", amount=1)]
+        )
+        session.commit()
+        assert audit(orders + shipments) == (1, 1)
