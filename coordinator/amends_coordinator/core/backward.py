@@ -102,6 +102,7 @@ def _blocking_steps(draft: Draft) -> dict[Target | None, StepSet]:
     if not rollback.steps.stuck or not (outages := RollbackOutages(draft)).down:
         return {None: blocking}
     found = defaultdict[Target | None, StepSet](int)
+    found[None] = rollback.steps.awaiting_child  # no outage ends the wait for a child
     for name, items in rollback.items.items():
         fan_out = 1 << plan.position(name)
         blocking &= ~fan_out

@@ -46,15 +46,17 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
         closed = draft.close_attempt(call, answer)
         draft.move(closed, IntentMove.ANSWERED_OK, response=response, unsettled=False, last_error="")
     elif answer.outcome is Outcome.REJECTED_SEALED:
+        if child is None and call.unsettled:  # the input was refused, but an earlier start may still commit
+            draft.change(unproven=True)
         return _reject(draft, draft.put(draft.close_attempt(call, answer), unsettled=False), answer)
     elif child is None:
         _start_again(draft, draft.close_attempt(call, answer), answer)
     elif child.may_abort and guards.must_abort_child(draft.saga, call):
         recall(draft, call)
-    elif call.state is IntentState.WAITING:
-        draft.put(call, last_error=answer.message)
-    else:
+    elif call.state is not IntentState.WAITING:
         draft.move(call, IntentMove.WAIT, unsettled=True, last_error=answer.message)
+    elif call.last_error != answer.message:
+        draft.put(call, last_error=answer.message)
     return None
 
 
@@ -63,9 +65,11 @@ def apply_report(draft: Draft, report: ChildReport) -> Failure | None:
     call, answer = draft.intent(report.step, report.direction), report.answer
     if call is None or answer.child is None or not guards.is_current_child(call, answer.child):
         return None
-    if call.awaits_child:
+    if call.state is IntentState.WAITING or (call.awaits_child and answer.outcome is not Outcome.UNKNOWN):
         return settle_child(draft, call, answer)
-    if call.state is IntentState.PARKED and answer.response is not None:
+    if call.in_flight:  # Either the report or the attempt's result may be out of date, so read the child again.
+        recall(draft, call)
+    elif call.state is IntentState.PARKED and answer.response and answer.response != call.response:
         draft.put(call, response=answer.response)  # retention may remove the output before an operator retries
     return None
 

@@ -340,7 +340,8 @@ def _terminate_backward(draft: Draft, step: StepPlan) -> None:
         return
     compensation = draft.intent(step.name, Direction.COMPENSATION)
     had_lookup = _stop_lookup(draft, step)
-    if action.state is IntentState.PENDING and (step.kind is StepKind.READ_ONLY or _is_nothing_owed(action)):
+    is_harmless = step.kind is StepKind.READ_ONLY and not action.is_child
+    if action.state is IntentState.PENDING and (is_harmless or _is_nothing_owed(action)):
         draft.move(action, IntentMove.DROP)
     elif action.state is IntentState.PENDING or (action.state is IntentState.UNKNOWN and had_lookup):
         _park_terminated(draft, _cancel_attempt(draft, action))

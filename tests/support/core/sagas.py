@@ -8,11 +8,22 @@ from typing import TypedDict, Unpack
 
 from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId, StepName
-from amends_coordinator.core.model.plan import REJECTED_CODES, CallPlan, Plan, RetryPlan, StepPlan
+from amends_coordinator.core.model.plan import (
+    CHILD_PREFIX,
+    REJECTED_CODES,
+    CallPlan,
+    ChildPlan,
+    Plan,
+    RetryPlan,
+    StepPlan,
+    StoredDefinition,
+)
 from amends_coordinator.core.model.saga import Saga
-from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
+from amends_coordinator.core.model.states import Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 
 SECOND = 1_000_000
+DEFINITION = StoredDefinition(name="other", version=DefinitionVersion("1" * 16), content=b"", created_time=Instant(0))
+"""The definition of every child and dead letter handler. The core never reads it."""
 
 
 def at(seconds: float, *, node: str = "node-1", fraction: float = 0.0) -> EventContext:
@@ -112,6 +123,29 @@ def retriable(
     return step(name, StepKind.RETRIABLE, guarantee=guarantee, lookup=lookup, budget=budget, **options)
 
 
+def child_call(call: CallPlan, *, detached: bool = False) -> CallPlan:
+    """Turn a call into a child saga."""
+    return replace(
+        call, method=CHILD_PREFIX + DEFINITION.name, child=ChildPlan(definition=DEFINITION, detached=detached)
+    )
+
+
+def child(plan: StepPlan, *, detached: bool = False) -> StepPlan:
+    """Turn a step's action into a child saga."""
+    return replace(plan, action=child_call(plan.action, detached=detached))
+
+
+def undone_by_child(plan: StepPlan) -> StepPlan:
+    """Turn a step's compensation into a child saga."""
+    return replace(plan, compensation=child_call(plan.call(Direction.COMPENSATION)))
+
+
+def count_child_calls(plan: Plan) -> Plan:
+    """Set `child_call_count` as the compiler does for children that have none of their own."""
+    calls = (call for each in plan.by_name.values() for call in (each.declared.action, each.declared.compensation))
+    return replace(plan, child_call_count=sum(call is not None and call.child is not None for call in calls))
+
+
 def saga_of(
     *steps: StepPlan,
     policy: FailurePolicy = FailurePolicy.CONTINUE,
@@ -137,7 +171,7 @@ def saga_with(
     now = Instant(0)
     return Saga(
         id=SagaId("order-1"),
-        plan=plan,
+        plan=count_child_calls(plan),
         created_time=now,
         updated_time=now,
         progress_time=now,

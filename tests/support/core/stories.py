@@ -13,20 +13,31 @@ step, the direction if it isn't its action, `#n` if it isn't the newest attempt,
 `not sent`, then perhaps `sealed`, `final`, `executed=no`, `abort=WORD`, `reason=WORD` or `retry_in=SECONDS`. Operators
 `abort`, `terminate`, `run now`, and act on the newest dead letter of a call (or of the `saga`): `retry reserve action`,
 with `forced` optional, `ask reserve action`, `resolve reserve action HAPPENED`, with `response=WORD` optional.
+
+The answer of a call that is a saga is `id in use`, `invalid input`, or `child` and one of `CHILD_STATES`, then perhaps
+`unproven` or `purged`. With `report` in place of `child`, the child sends it, and `from=ID` names another child.
+`delivered` confirms all that the saga owes.
+
 A second passes before each event; `[12s]` before it says when it happens instead.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import textwrap
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
+from amends_coordinator.core import children
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import (
+    ChildReport,
     Command,
     CommandRefusedError,
+    ReportChildren,
     RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
@@ -34,6 +45,7 @@ from amends_coordinator.core.commands import (
     Terminate,
 )
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, AttemptResult, classify
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.effects import (
@@ -42,27 +54,45 @@ from amends_coordinator.core.model.effects import (
     CallCompensation,
     CallLookup,
     CancelCall,
+    Deliver,
     IgnoreLateAnswer,
 )
 from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
     BindingFailed,
+    Delivered,
     DriverFailed,
     Event,
     Started,
     Woken,
 )
-from amends_coordinator.core.model.ids import DeadLetterId, StepName
+from amends_coordinator.core.model.ids import DeadLetterId, SagaId, StepName
+from amends_coordinator.core.model.links import ChildFacts
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import Direction, Outcome, Resolution
 from tests.support.core.sagas import SECOND, at
 
 WHEN = re.compile(r"\[([\d.]+)s\] (.*)")
 BINDING = re.compile(r"binding of (\w+) (\w+) fails")
-ANSWER = re.compile(r"(?P<step>\w+)(?: (?P<direction>action|lookup|compensation))?(?: #(?P<attempt>\d+))? (?P<said>.+)")
+ANSWER = re.compile(
+    r"(?P<step>[\w.]+)(?: (?P<direction>action|lookup|compensation))?(?: #(?P<attempt>\d+))? (?P<said>.+)"
+)
 COMMAND = re.compile(r"(?P<verb>retry|ask|resolve) (?:saga|(?P<step>\w+) (?P<direction>\w+))(?P<rest>.*)")
 ACTOR = "rosa"
+CHILD_STATES = {
+    "runs": AttemptResult(outcome=Outcome.UNKNOWN),
+    "cannot abort": AttemptResult(outcome=Outcome.UNKNOWN),
+    "needs an operator": AttemptResult(outcome=Outcome.UNKNOWN, message="the child needs an operator"),
+    "COMMITTED": AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"output"),
+    "COMPENSATED": AttemptResult(outcome=Outcome.REJECTED_SEALED, status_code="NOT_FOUND", reason="NO_CARRIER"),
+}
+CHILD = re.compile(rf"(?:child|report) ({'|'.join(CHILD_STATES)})( unproven)?( purged)?(?: from=(.+))?")
+WITHOUT_STATUS = {
+    "not sent": AttemptResult(outcome=Outcome.NOT_SENT, message="no connection"),
+    "id in use": AttemptResult(outcome=Outcome.REJECTED, message="an unrelated saga has the id"),
+    "invalid input": AttemptResult(outcome=Outcome.REJECTED_SEALED, reason="INVALID_INPUT"),
+}
 
 
 def play(saga: Saga, story: str) -> Saga:
@@ -104,6 +134,13 @@ def _command(saga: Saga, text: str, now_s: float) -> Command | None:
         return RunNow(at=at(now_s))
     if text == "terminate":
         return Terminate(at=at(now_s), reason="enough")
+    if " report " in text:
+        sent = _answered(saga, text, now_s)
+        return ReportChildren(at=sent.at, reports=(ChildReport(sent.step, sent.direction, sent.answer),))
+    return _letter_command(saga, text, now_s)
+
+
+def _letter_command(saga: Saga, text: str, now_s: float) -> Command | None:
     found = COMMAND.fullmatch(text)
     if found is None:
         return None
@@ -139,8 +176,8 @@ def _run_command(saga: Saga, command: Command) -> tuple[Saga, list[str]]:
 
 
 def _event(saga: Saga, line: str, now_s: float) -> tuple[Event, float]:
-    if line == "start":
-        return Started(at(now_s)), now_s
+    if line in ("start", "delivered"):
+        return Started(at(now_s)) if line == "start" else _delivered(saga, now_s), now_s
     if line == "driver fails":
         return DriverFailed(at(now_s), "a fault of the coordinator's own"), now_s
     if line == "adopt":
@@ -154,19 +191,35 @@ def _event(saga: Saga, line: str, now_s: float) -> tuple[Event, float]:
     return _answered(saga, line, now_s), now_s
 
 
+def _delivered(saga: Saga, now_s: float) -> Delivered:
+    assert saga.links is not None, "the saga has nobody to deliver to"
+    links = replace(saga.links, reported=children.status(SagaView(saga)), notified=len(saga.dead_letters))
+    return Delivered(at(now_s), links)
+
+
 def _answered(saga: Saga, line: str, now_s: float) -> AttemptEnded:
     found = ANSWER.fullmatch(line)
     assert found is not None, f"no event: {line}"
     name, direction = StepName(found["step"]), Direction[(found["direction"] or "action").upper()]
     intent = saga.intent(name, direction)
     newest = intent.attempt if intent is not None else 1
-    return AttemptEnded(at(now_s), name, direction, int(found["attempt"] or newest), answer(found["said"]))
+    said = CHILD.fullmatch(found["said"])
+    result = answer(found["said"]) if said is None or intent is None else _child_result(intent, *said.groups())
+    return AttemptEnded(at(now_s), name, direction, int(found["attempt"] or newest), result)
+
+
+def _child_result(
+    call: Intent, state: str, unproven: str | None, purged: str | None, sender: str | None
+) -> AttemptResult:
+    facts = ChildFacts(id=SagaId(sender or call.child_id), unproven=bool(unproven), may_abort=state == "runs")
+    result = dataclasses.replace(CHILD_STATES[state], child=facts)
+    return dataclasses.replace(result, response=b"") if purged else result
 
 
 def answer(text: str) -> AttemptResult:
     """Parse a status code and its options."""
-    if text == "not sent":
-        return AttemptResult(outcome=Outcome.NOT_SENT, message="no connection")
+    if text in WITHOUT_STATUS:
+        return WITHOUT_STATUS[text]
     code, *rest = text.split()
     extras = {name: value for name, _, value in (word.partition("=") for word in rest)}
     trailers = {SEALED_TRAILER: "1" if "sealed" in extras else "", EXECUTED_TRAILER: extras.get("executed", "")}
@@ -207,7 +260,12 @@ def _done(decision: Decision) -> Iterator[str]:
     for effect in decision.effects:
         match effect:
             case CallAction() | CallCompensation() | CallLookup():
-                yield f"call {effect.step} {DIRECTION_OF[type(effect)].lower()} #{effect.attempt}"
+                direction = DIRECTION_OF[type(effect)]
+                call = decision.saga.intent(effect.step, direction)
+                target = f" to {call.child_id}" if call is not None and call.is_child else ""
+                yield f"call {effect.step} {direction.lower()} #{effect.attempt}{target}"
+            case Deliver():
+                yield "deliver"
             case CancelCall():
                 yield f"cancel {effect.step} {effect.direction.lower()}"
             case IgnoreLateAnswer():

@@ -62,6 +62,7 @@ class UndoSets(Struct, frozen=True):
         begun: Those that have a compensation intent.
         stuck: Those that are stalled or parked.
         reported: Those whose compensation has an open dead letter.
+        awaiting_child: Those whose action is a child saga that may be running.
     """
 
     left: StepSet = 0
@@ -72,6 +73,7 @@ class UndoSets(Struct, frozen=True):
     undoable: StepSet = 0
     begun: StepSet = 0
     reported: StepSet = 0
+    awaiting_child: StepSet = 0
 
     def with_member(self, member: StepSet, source: UndoSets) -> UndoSets:
         """Put a member into exactly those sets that are not empty in `source`."""
@@ -85,6 +87,7 @@ class UndoSets(Struct, frozen=True):
             self.undoable | member if source.undoable else self.undoable & others,
             self.begun | member if source.begun else self.begun & others,
             self.reported | member if source.reported else self.reported & others,
+            self.awaiting_child | member if source.awaiting_child else self.awaiting_child & others,
         )
 
     def blocking(self, plan: Plan) -> StepSet:
@@ -170,6 +173,7 @@ def _sets_of(view: SagaRows, step: StepPlan) -> UndoSets:
         undoable,
         compensation is not None,
         view.dead_letters.open_count and len(view.dead_letters.open_for(step.name, _COMPENSATION)),
+        view.plan.child_call_count and action is not None and action.awaits_child,
     )
 
 
@@ -178,7 +182,7 @@ def _undo_status(
 ) -> UndoStatus:
     if view.plan.child_call_count and any(call is not None and call.awaits_child for call in (action, compensation)):
         return _IN_PROGRESS
-    if action is None or step.kind is StepKind.READ_ONLY:
+    if action is None or (step.kind is StepKind.READ_ONLY and not action.is_child):
         return _DONE
     if action.state is _PARKED:
         return _BLOCKED
