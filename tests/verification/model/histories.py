@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import Command, CommandRefusedError
+from amends_coordinator.core.commands import ChildReport, Command, CommandRefusedError, ReportChildren
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.client import AddedStep, AddStep, ClientPlan, ClientSession, Commit, Report, StepRole
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, Outcome, StepKind
 from tests.support.core.sagas import saga_of, step
 from tests.verification.model.answers import ANSWERS, NOT_SENT, OK, REFUSED_SEALED, UNKNOWN
-from tests.verification.model.explore import inputs
+from tests.verification.model.explore import child, inputs
 from tests.verification.model.explore.client_driven import COMMIT_STEPS, STEPS
 from tests.verification.model.explore.graph import new_saga
 from tests.verification.model.explore.shapes import FAR_US, TICK_US, Scenario, plan_of
@@ -24,16 +24,22 @@ SHAPES = (
     *("C5-C4*-C-O", "C-C*-C6-C*-O", "(C4|C5*/)-C3-P-R4", "U-U*-(C3C*|CC4)-O", "C*-O7~-C-O", "O6~/-W-C3?-O"),
     *("(C|C*|C|C3|W)-C-O", "C-P-(R5|R6~|W)-R-O3", "C2-C0-C!-C+", "(CCC|C*C*)-C-L-P", "C4/-(W|W~|C3)-R3-R"),
 )
+PARENT_SHAPES = ("C*-C@6-O", "C-(C@%4|C%3/|O@3~)-O", "C@3-P@-(R@4|R&3)-R@")
+CHILD_STATES = (
+    *(child.Child(phase, needs_operator=each) for phase in child.UNFINISHED for each in (False, True)),
+    *[child.Child(child.COMMITTED)] * 10,
+    child.Child(child.COMPENSATED),
+)
 PARTICIPANTS = ("shop", "shop", "shop", "other", "")
 
 
 class History:
-    """One saga whose participants are healthy, down or erratic for a while."""
+    """One saga whose participants are healthy, down or erratic for a while. Children answer at random."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, *, has_children=False):
         rng = self._rng = Random(seed)
         self._scenario = Scenario(
-            shape=rng.choice(SHAPES),
+            shape=rng.choice(PARENT_SHAPES if has_children else SHAPES),
             guarantee=rng.choice([*Guarantee]),
             policy=rng.choice([*FailurePolicy]),
             rounds=rng.choice([1, 2]),
@@ -43,7 +49,7 @@ class History:
         )
         self._has_one_participant, self._now, self._moods = rng.random() < 0.5, 0, {}
         self.saga = new_saga(plan_of(self._scenario))
-        if seed % 3 == 0:
+        if seed % 3 == 0 and not has_children:
             session = ClientSession(token="t", idle_timeout_us=50 * TICK_US, active_time=0, node=inputs.NOW.node)
             plan = ClientPlan("client:saga", "0", (), FAR_US, self._scenario.policy)
             self.saga = replace(self.saga, plan=plan, client=session)
@@ -85,6 +91,10 @@ class History:
             return with_fields(rng.choice(list(inputs.commands(saga, self._scenario))), at=at)
         if saga.client is not None and rng.random() < (0.1 if saga.failure else 0.55):
             return ClientRequested(at, self._request())
+        awaited = [each for each in saga.intents if each.awaits_child and each.attempts]
+        if awaited and rng.random() < 0.4:
+            call = rng.choice(awaited)
+            return ReportChildren(at=at, reports=(ChildReport(*call.key, self._child_result(call)),))
         if calls and roll < 0.85:
             call = rng.choice(calls)
             return AttemptEnded(at, *call.key, call.attempt, self._answer(call))
@@ -92,7 +102,12 @@ class History:
             self._now = max(self._now, saga.due_time)
         return Woken(inputs.moment(self._now))
 
+    def _child_result(self, call):
+        return child.result_of(self._rng.choice(CHILD_STATES), call.child_id)
+
     def _answer(self, call):
+        if call.is_child:
+            return self._rng.choice([*[self._child_result(call)] * 5, child.HELD, child.LEDGER_ERROR, child.ID_IN_USE])
         moods = [[OK], [OK], [NOT_SENT], [UNKNOWN], ANSWERS[call.direction]]
         if call.direction == "ACTION" and not self.saga.plan.by_name[call.step].best_effort:
             moods += [[OK]] * 10

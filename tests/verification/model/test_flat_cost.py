@@ -5,8 +5,9 @@ from dataclasses import replace as with_fields
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.children import with_links
 from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import Command, RetryDeadLetter
+from amends_coordinator.core.commands import ChildReport, Command, ReportChildren, RetryDeadLetter
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.client import AddedStep, AddStep, ClientPlan, ClientSession, StepRole
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
@@ -15,9 +16,10 @@ from amends_coordinator.core.outages import waits_only_for_calls
 from amends_coordinator.engine.execution.quotas import pending_quota_names
 from amends_coordinator.ledger.sql.write.batch import encode_decision
 from amends_coordinator.ports.ledger import Write
-from tests.support.core.sagas import SECOND, at, retry, saga_of, saga_with, step
+from tests.support.core.sagas import SECOND, at, child, retry, saga_of, saga_with, step, undone_by_child
 from tests.support.work import counting_lines
 from tests.verification.model.answers import NOT_SENT, OK, REFUSED, UNKNOWN
+from tests.verification.model.explore.child import COMMITTED, LINK, PAST, RUNNING, Child, result_of
 
 pytestmark = pytest.mark.model
 
@@ -30,6 +32,7 @@ class Run:
 
     def __init__(self, saga, answer):
         self.saga, self._answer, self._calls, self._now_s = saga, answer, [], 0.0
+        self.waiting = {}
 
     def apply(self, cause):
         before = self.saga
@@ -40,19 +43,22 @@ class Run:
         pending_quota_names(self.saga)
         waits_only_for_calls(self.saga)
         self._calls += records.announced
+        self.waiting |= {each.key: each for each in records.intents if each.is_child and each.state == "WAITING"}
 
     def now(self):
         self._now_s += 1e-4
         return at(self._now_s)
 
+    def answer_calls(self):
+        while self._calls:
+            call = self._calls.pop(0)
+            self.apply(AttemptEnded(self.now(), *call.key, call.attempt, self._answer(call)))
+        return self
+
     def settle(self):
-        while self._calls or (self.saga.due_time or LONG_S * SECOND) < LONG_S * SECOND / 2:
-            if self._calls:
-                call = self._calls.pop(0)
-                self.apply(AttemptEnded(self.now(), *call.key, call.attempt, self._answer(call)))
-            else:
-                self._now_s = max(self._now_s, self.saga.due_time / SECOND)
-                self.apply(Woken(self.now()))
+        while (self.answer_calls().saga.due_time or LONG_S * SECOND) < LONG_S * SECOND / 2:
+            self._now_s = max(self._now_s, self.saga.due_time / SECOND)
+            self.apply(Woken(self.now()))
         return self
 
 
@@ -114,6 +120,27 @@ def client_driven(size, *, parallel=False, undo=lambda _: OK):
     return run.settle()
 
 
+def parent(size, concurrency=4, *, aborts=False, needs_operator=False):
+    """Each child starts, and reports its commit later. The parent is itself a child, so it also derives its status."""
+
+    def answer(call):
+        found = Child(PAST if call.attempt > 1 else RUNNING, needs_operator=needs_operator)
+        return result_of(found, call.child_id) if call.is_child else REFUSED
+
+    items = child(undone_by_child(step("f"))).fanned_out(concurrency, lambda _: size)
+    run = Run(with_links(saga_of(items, step("last"), timeout_s=LONG_S), LINK), answer)
+    run.apply(Started(run.now()))
+    if aborts:
+        run.answer_calls().saga = replace(run.saga, abort_requested=True)
+        run.apply(Woken(run.now()))
+    while run.answer_calls().waiting:
+        call = run.waiting.pop(next(iter(run.waiting)))
+        report = ChildReport(*call.key, result_of(Child(COMMITTED), call.child_id))
+        run.apply(ReportChildren(at=run.now(), reports=(report,)))
+        run.apply(Woken(run.now()))
+    return run
+
+
 def named(size):
     return [step(f"s{number}") for number in range(size)]
 
@@ -137,6 +164,9 @@ SHAPES = {
     "repair": (10, "COMPENSATED", repaired),
     "repair under HALT": (10, "COMPENSATED", lambda size: repaired(size, policy=FailurePolicy.HALT)),
     "adoption": (10, "COMPENSATION_FAILED", adopted),
+    "children": (10, "COMPENSATED", parent),
+    "aborted children": (10, "COMPENSATED", lambda size: parent(size, size, aborts=True)),
+    "children that need an operator": (10, "COMPENSATED", lambda size: parent(size, size, needs_operator=True)),
     "fan-outs in sequence": (6, "COMPENSATED", lambda size: declared(*(fan_out(4, 2, f"f{n}") for n in range(size)))),
     "parallel fan-outs": (6, "COMPENSATED", lambda size: in_parallel(*(fan_out(4, 2, f"f{n}") for n in range(size)))),
     "chain": (6, "COMPENSATED", lambda size: declared(*named(size))),

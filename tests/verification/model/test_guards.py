@@ -15,9 +15,12 @@ import pytest
 from msgspec import structs
 
 from amends_coordinator.core import (
+    backward,
     barrier,
     budget,
+    children,
     decide,
+    draft,
     flow,
     forward,
     future_times,
@@ -32,7 +35,11 @@ from amends_coordinator.core.model.events import AttemptEnded
 from amends_coordinator.core.model.plan import StepPlan
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, IntentState, Outcome, SagaState
+from amends_coordinator.core.transitions import IntentMove
+from tests.verification.model.explore.deliveries import DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Explorer, explore
+from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
+from tests.verification.model.explore.parents import explore_parent
 from tests.verification.model.explore.shapes import Scenario
 from tests.verification.model.test_client_driven import CLIENT_RULES
 from tests.verification.model.test_restored_clients import RESTORE_RULES
@@ -196,6 +203,14 @@ def _always_replayed(*arguments, terms=barrier.barrier_terms, **options):
     return terms(*arguments, **options)._replace(may_replay=True)
 
 
+def _as_a_length(draft, sleep):
+    return sleep.read_us(draft.payloads)
+
+
+def _at_most_a_second(draft, sleep, length_us=flow._length_us):
+    return min(length_us(draft, sleep), 1_000_000)
+
+
 REPLAYED = replace(CALM, shape="C", guarantee=KEY, lookup=False, replays=True)
 STOPPED = Scenario(
     shape="P-R-R", lookup=False, operator=True, terminate=True, crashes=False, aborts=False, timeouts=False
@@ -225,6 +240,9 @@ PLANTED = (
     (settle, "charge", _charge_pauses, replace(ALONE, clock_faults=True), "S12"),
     (future_times, "_is_too_far_ahead", _beyond_the_backoff, replace(ALONE, long_delays=True, rounds=2), "L1"),
     (settle, "_give_up_refused", _reject_without_undo, Scenario(shape="C", midway=True), "S4"),
+    (flow, "_length_us", lambda *_: 1, Scenario(shape="D"), "S12"),
+    (flow, "_length_us", _as_a_length, replace(RESTORED, shape="A"), "L1"),
+    (flow, "_length_us", _at_most_a_second, Scenario(shape="P-A>"), "S3"),
     (decide, "clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
     (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),
     (operate, "_require_predecessors", _nothing, STOPPED, "S3"),
@@ -249,14 +267,74 @@ def test_violation_is_found_without_an_ordering_rule(
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
 
 
+def _in_any_rollback(saga, _):
+    return saga.state in guards.ROLLING_BACK
+
+
+def _has_failed(child):
+    return child.failure is not None
+
+
+def _always_like_an_answer(draft, report, apply=children.apply_report):
+    call = draft.intent(report.step, report.direction)
+    is_awaited = call is not None and call.awaits_child and guards.is_current_child(call, report.answer.child)
+    return children.settle_child(draft, call, report.answer) if is_awaited else apply(draft, report)
+
+
+def _drop_at_once(draft, action):
+    draft.move(action, IntentMove.DROP)
+
+
+RETRIED = replace(ABORTED, shape="P@", operator=True, terminate=True, copies=True)
+CHILD_RULES = (
+    (guards, "must_abort_child", _never, replace(ABORTED, shape="C@"), "S10"),
+    (guards, "must_abort_child", _in_any_rollback, replace(ABORTED, shape="C%"), "S4"),
+    (guards, "child_is_undone", _has_failed, replace(ABORTED, shape="C@"), "S4"),
+    (guards, "child_passes_doubt", _never, replace(ABORTED, shape="C@", troubles=True), "S4"),
+    (guards, "child_passes_doubt", _always, replace(ABORTED, shape="C@"), "S4"),
+    (guards, "is_own_child", _always, replace(FAULTY, shape="R&"), "S3"),
+    (guards, "is_current_child", _always, replace(FAULTY, shape="C@"), "S2"),
+    (guards, "is_current_child", lambda call, child: call.child_id == child.id, replace(RETRIED, shape="R@"), "S2"),
+    (draft, "_next_child_id", lambda *_: "new", replace(FAULTY, shape="C@"), "S2"),
+    (backward, "stop_child", _drop_at_once, replace(ABORTED, shape="C-C@"), "S5"),
+    (children, "apply_report", _always_like_an_answer, RETRIED, "L1"),
+    (children, "waits_for_children", _never, replace(ABORTED, shape="O", follow_up=True), "L1"),
+)
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "wrong", "scenario", "promise"), CHILD_RULES, ids=[row[1] for row in CHILD_RULES]
+)
+def test_violation_is_found_without_a_rule_of_parents(module, name, wrong, scenario, promise, monkeypatch) -> None:
+    """S2 to S5, S10, L1."""
+    monkeypatch.setattr(module, name, wrong)
+    broken = explore_parent(scenario, wanted=promise).broken
+    assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
+
+
+DELIVERY_RULES = (
+    (guards, "child_is_undone", _has_failed, "S4"),
+    (children, "owes_report", _never, "L1"),
+    (children, "owes_notice", _never, "L1"),
+)
+
+
+@pytest.mark.parametrize(("module", "name", "wrong", "promise"), DELIVERY_RULES, ids=[row[1] for row in DELIVERY_RULES])
+def test_violation_is_found_without_a_rule_of_children(module, name, wrong, promise, monkeypatch) -> None:
+    """S4, L1."""
+    monkeypatch.setattr(module, name, wrong)
+    broken = explore_deliveries(DeliveryScenario("C", 1, is_awaited=name != "owes_notice")).broken
+    assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
+
+
 def test_every_guard_has_a_removal_case() -> None:
     named = {
         name
         for name, value in inspect.getmembers(guards, inspect.isfunction)
         if value.__module__ == guards.__name__ and not name.startswith("_")
     }
-    of_clients = {name for module, name, *_ in (*CLIENT_RULES, *RESTORE_RULES) if module is guards}
-    assert {row.guard for row in WITHOUT} | of_clients == named
+    others = {name for module, name, *_ in (*CLIENT_RULES, *RESTORE_RULES, *CHILD_RULES) if module is guards}
+    assert {row.guard for row in WITHOUT} | others == named
 
 
 def test_exactly_three_outcomes_are_refusals() -> None:

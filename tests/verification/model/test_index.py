@@ -34,8 +34,8 @@ def contents(saga):
     return found
 
 
-def check_history(seed):
-    history = History(seed)
+def check_history(seed, **options):
+    history = History(seed, **options)
     before, expected = history.saga, contents(history.saga)
     for cause, _ in history:
         assert contents(before) == expected, f"seed {seed}: {cause} changed an earlier version"
@@ -59,6 +59,14 @@ def test_index_equals_a_rebuilt_one_after_every_transition(seeds):
     """S12: a reload changes no decision."""
     for seed in seeds:
         check_history(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 60), marks=pytest.mark.exhaustive)], ids=str)
+def test_index_of_a_parent_equals_a_rebuilt_one_after_every_transition(seeds):
+    """S12: also for fan-outs of children."""
+    for seed in seeds:
+        check_history(seed, has_children=True)
 
 
 def test_every_version_of_a_layered_map_equals_a_dict():

@@ -18,6 +18,7 @@ from amends_coordinator.core.transitions import (
 )
 from tests.verification.model.answers import ANSWERS
 from tests.verification.model.explore.explorer import explore
+from tests.verification.model.explore.parents import ParentScenario, explore_parent
 from tests.verification.model.explore.shapes import Scenario
 
 pytestmark = pytest.mark.model
@@ -38,7 +39,7 @@ SCENARIOS = (
     Scenario(shape="R~", guarantee=Guarantee.KEY, already_done=True),
     Scenario(shape="P-R", operator=True, terminate=True, crashes=False, timeouts=False, outages=False),
 )
-"""Scenarios that together take every transition."""
+"""Scenarios that together take every transition, except those of a call to a child."""
 
 
 @pytest.mark.slow
@@ -67,6 +68,7 @@ def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(draft.Draft, "open_dead_letter", watched_letter)
     for scenario in SCENARIOS:
         assert not explore(scenario).broken
+    assert not explore_parent(ParentScenario(shape="O@")).broken
     assert sagas == set(SAGA_TRANSITIONS)
     assert intents == set(INTENT_TRANSITIONS)
     assert reasons | WRITTEN_BY_THE_LEDGER == set(DeadLetterReason) - {DeadLetterReason.LATE_REPORT}  # client-driven

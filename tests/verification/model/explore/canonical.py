@@ -9,6 +9,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 from amends_coordinator.core.budget import unanswered
+from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import Plan, StepPlan
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
@@ -17,6 +18,7 @@ from amends_coordinator.core.model.states import (
     Direction,
     Guarantee,
     IntentState,
+    Outcome,
     Resolution,
     SagaState,
 )
@@ -26,6 +28,9 @@ NODE = NodeId("node-1")
 MAX_ATTEMPTS = 2
 """The core only tells the first attempt from later ones, because the plans use a constant backoff."""
 
+CHILD_ID = SagaId("child")
+"""Replaces the id of each call's current child, so that any other id in a decision is that of a new child."""
+
 OPEN_STATES = frozenset({IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED})
 
 
@@ -34,6 +39,11 @@ class LetterKey(NamedTuple):
     direction: Direction | None
     reason: DeadLetterReason
     is_open: bool
+
+
+class ChildKey(NamedTuple):
+    is_refused: bool
+    needs_operator: bool
 
 
 class IntentKey(NamedTuple):
@@ -57,6 +67,7 @@ class IntentKey(NamedTuple):
     barrier_missing: tuple[bool, ...]
     restored: bool
     instances: tuple[str, ...]
+    child: ChildKey | None
 
 
 class SagaKey(NamedTuple):
@@ -72,6 +83,7 @@ class SagaKey(NamedTuple):
     failed: int | None
     letters: tuple[LetterKey, ...]
     intents: tuple[IntentKey, ...]
+    until: int | None
 
 
 def key_of(saga: Saga, now: int) -> SagaKey:
@@ -80,7 +92,8 @@ def key_of(saga: Saga, now: int) -> SagaKey:
     failed = None
     if saga.failure is not None:
         in_grace = saga.state is SagaState.COMPENSATING and any(
-            intent.in_flight and intent.direction is not Direction.COMPENSATION for intent in saga.intents
+            intent.in_flight and intent.direction is not Direction.COMPENSATION and not intent.is_child
+            for intent in saga.intents
         )
         failed = max(saga.failure.time - now, -GRACE_US) if in_grace else 0
         for intent in saga.intents:
@@ -109,6 +122,7 @@ def key_of(saga: Saga, now: int) -> SagaKey:
         failed,
         tuple(sorted(letters, key=str)),
         tuple(sorted(intents, key=_row_order)),
+        max(0, int(saga.input) - now) if saga.input else None,
     )
 
 
@@ -122,6 +136,7 @@ def saga_from(key: SagaKey, plan: Plan) -> Saga:
         id=SagaId("s"),
         plan=plan,
         state=key.state,
+        input=b"" if key.until is None else b"%d" % key.until,
         failure=failure,
         point_of_no_return_passed=key.point_of_no_return_passed,
         abort_requested=key.abort_requested,
@@ -159,7 +174,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
     is_action = intent.direction is Direction.ACTION
     doubles = step.guarantee is Guarantee.NONE or window_us or not call.guarantee_declared
     doubles = doubles or step.participant == REDEPLOYED
-    matters = intent.direction is not Direction.LOOKUP and (is_action or (doubles and is_open))
+    matters = intent.direction is not Direction.LOOKUP and (is_action or (doubles and is_open) or intent.is_child)
     waits = None if intent.next_attempt_time is None else max(0, intent.next_attempt_time - now)
     return IntentKey(
         intent.step,
@@ -174,7 +189,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         min(intent.refusals, call.retry.maximum_refusals) if is_open else 0,
         min(intent.spent_us, total_us) if is_open or is_silent else 0,
         min(intent.unsent_us, total_us) if pending or is_silent else 0,
-        intent.response if is_action else None,
+        intent.response if is_action or intent.is_child else None,
         intent.key_forced and bool(window_us),
         intent.resolution,
         intent.request,
@@ -182,7 +197,13 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         _missing_barriers(intent) if intent.barrier_missing else (False,),
         is_open and bool(intent.attempts) and intent.attempts[-1].restored,
         intent.instances,
+        _child_key(intent) if intent.child_id else None,
     )
+
+
+def _child_key(call: Intent) -> ChildKey:
+    is_refused = call.attempts[-1].outcome in REFUSALS
+    return ChildKey(is_refused, needs_operator=call.state is IntentState.WAITING and bool(call.last_error))
 
 
 def _missing_barriers(intent: Intent) -> tuple[bool, ...]:
@@ -209,6 +230,8 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
             barrier_missing=missing,
             restored=key.restored,
             instances=key.instances,
+            child_id=SagaId("") if key.child is None else CHILD_ID,
+            outcome=Outcome.REJECTED_SEALED if key.child and key.child.is_refused else None,
         )
         for missing in key.barrier_missing
     )
@@ -216,7 +239,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         step=key.step,
         direction=key.direction,
         method=step.call(key.direction).method,
-        participant=step.call(key.direction).method.partition("/")[0],
+        participant="" if step.call(key.direction).child else step.call(key.direction).method.partition("/")[0],
         state=key.state,
         attempt=key.attempt,
         attempts=attempts if key.attempt else (),
@@ -227,6 +250,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         spent_attempts=key.spent_attempts,
         unsent_us=key.unsent_us,
         response=key.response,
+        last_error="its child needs an operator" if key.child and key.child.needs_operator else "",
         key_forced=key.key_forced,
         resolution=key.resolution,
         request=key.request,

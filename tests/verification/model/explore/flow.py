@@ -8,7 +8,7 @@ from amends_coordinator.core.model.plan import UNDO_ONLY, ForEachPlan, PollPlan,
 from amends_coordinator.core.model.saga import STEP_DONE, Intent
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
 from tests.verification.model.explore.rules import Move
-from tests.verification.model.explore.shapes import unreadable
+from tests.verification.model.explore.shapes import FAR_US, unreadable
 
 
 def flow_violations(move: Move) -> Iterator[str]:
@@ -25,7 +25,7 @@ def flow_violations(move: Move) -> Iterator[str]:
             if isinstance(step.form, SleepPlan):
                 yield from _sleep(move, step, action)
             elif step.planned_delay_us:
-                yield from _timer(move, step, action, IntentState.TIMED_OUT)
+                yield from _timer(move, step, action, IntentState.TIMED_OUT, step.planned_delay_us)
             if isinstance(step.form, ForEachPlan):
                 yield from _items(move, step, action)
         elif step.form == UNDO_ONLY and saga.state is not SagaState.RUNNING:
@@ -51,7 +51,8 @@ def _outcome(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
 
 
 def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
-    if action.state in (IntentState.WAITING, IntentState.QUEUED) and move.saga.state is not SagaState.RUNNING:
+    is_open = action.state in (IntentState.WAITING, IntentState.QUEUED) and not action.awaits_child
+    if is_open and move.saga.state is not SagaState.RUNNING:
         yield f"L1: {step.name} is {action.state} in a saga that is {move.saga.state}"
     if not isinstance(step.form, SignalPlan) or action.state is IntentState.RESOLVED:
         return
@@ -74,16 +75,45 @@ def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
 
 
 def _sleep(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
-    yield from _timer(move, step, action, IntentState.SUCCEEDED)
+    if step.reads_time:
+        yield from _sleep_from_data(move, step, action)
+    else:
+        yield from _timer(move, step, action, IntentState.SUCCEEDED, step.planned_delay_us)
     if isinstance(move.cause, Signal) and move.cause.step == step.name:
         yield f"S11: the sleep {step.name} accepted a signal"
     if action.next_attempt_time is not None and move.saga.due_time > max(action.next_attempt_time, move.cause.at.now):
         yield f"L1: the saga is not due when the sleep {step.name} ends"
 
 
-def _timer(move: Move, step: StepPlan, action: Intent, expired: IntentState) -> Iterator[str]:
+def _sleep_from_data(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    """A time that is unset or beyond the timeout fails the step, and a past one ends it. No event moves an end time."""
+    sleep, now, saga = step.form, move.cause.at.now, move.saga
+    left_us = FAR_US if sleep.read_us is unreadable else sleep.read_us(saga.payloads) - now * sleep.is_until
+    before = move.before.intent(step.name, ACTION)
+    if left_us >= FAR_US:
+        if action.state in (IntentState.WAITING, IntentState.SUCCEEDED):
+            yield f"S3: {step.name} sleeps although its time is unset or beyond the timeout"
+    elif left_us <= 0:
+        is_stuck = action.state is IntentState.WAITING and not isinstance(move.cause, Command)
+        if is_stuck or action.state in (IntentState.REJECTED, IntentState.FAILED):
+            yield f"L1: {step.name} does not continue although its time is past"
+    elif not sleep.is_until:
+        yield from _timer(move, step, action, IntentState.SUCCEEDED, left_us)
+    elif action.state in (IntentState.REJECTED, IntentState.FAILED):
+        yield f"L1: the timer of {step.name} failed its step"
+    elif action.state is IntentState.SUCCEEDED and (before is None or before.state is not action.state):
+        yield f"S3: the timer of {step.name} ended early"
+    elif action.state is IntentState.WAITING and action.next_attempt_time != now + left_us:
+        yield f"S12: the end of {step.name} differs from the time in the data"
+    begins = action.state is IntentState.WAITING and (before is None or before.state is not action.state)
+    is_in_time = saga.point_of_no_return_passed and now < move.before.deadline_time
+    if begins and is_in_time and saga.deadline_time < move.before.deadline_time + left_us:
+        yield f"S12: {step.name} uses up the saga's timeout past the point of no return"
+
+
+def _timer(move: Move, step: StepPlan, action: Intent, expired: IntentState, delay_us: int) -> Iterator[str]:
     """A timer runs once and for its whole time, and its end is no failure."""
-    before, now, delay_us = move.before.intent(step.name, ACTION), move.cause.at.now, step.planned_delay_us
+    before, now = move.before.intent(step.name, ACTION), move.cause.at.now
     end_time = None if before is None else before.next_attempt_time
     expires = action.state is expired and (before is None or before.state is not expired)
     if expires and (end_time is None or now < end_time or action.response is not None):
@@ -122,7 +152,8 @@ def _items(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
     is_new = any(
         call.in_flight and move.before.intent(*call.key) is None for call in calls if call.direction != "LOOKUP"
     )
-    if is_new and sum(call.in_flight and not call.unsent_us for call in calls) > step.form.concurrency:
+    running = sum((call.in_flight or call.awaits_child) and not call.unsent_us for call in calls)
+    if is_new and running > step.form.concurrency:
         yield f"L2: {step.name} exceeds its concurrency"
 
 

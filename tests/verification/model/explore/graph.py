@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import barrier, restore
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import Command, CommandRefusedError, Refusal, Signal
+from amends_coordinator.core.commands import ChildReport, Command, CommandRefusedError, Refusal, ReportChildren, Signal
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import IgnoreLateAnswer
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
@@ -25,15 +25,17 @@ from amends_coordinator.core.model.states import Direction, IntentState, Resolut
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.verification.model.answers import OK
 from tests.verification.model.explore import inputs
-from tests.verification.model.explore.canonical import OPEN_STATES, SagaKey, key_of, saga_from
+from tests.verification.model.explore.canonical import CHILD_ID, OPEN_STATES, SagaKey, key_of, saga_from
 from tests.verification.model.explore.flow import flow_violations
 from tests.verification.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
 from tests.verification.model.explore.rules import Move, violations
 from tests.verification.model.explore.shapes import (
     FAR_US,
+    UNTIL_US,
     WINDOW_US,
     Scenario,
     plan_of,
+    sleeps_until,
     with_items,
     without_declarations,
 )
@@ -55,11 +57,15 @@ CallKey = tuple[int, Direction]
 
 
 class Edge(NamedTuple):
-    """A transition between sagas. `left` lists the in-flight calls that it abandons."""
+    """A transition between sagas. `left` lists the in-flight calls that it abandons.
+
+    `renewed` lists the calls that get the id of a new child.
+    """
 
     label: str
     target: int
     left: tuple[CallKey, ...]
+    renewed: tuple[CallKey, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +127,7 @@ class Graph:
         self, number: int, place: CallKey, answer: AttemptResult, *, barrier_changed: bool = False
     ) -> tuple[Edge, ...]:
         """Return the transitions for one answer to an in-flight call."""
-        key = number, place, answer, answer.instances, answer.row_withheld, barrier_changed
+        key = number, place, answer, answer.instances, answer.row_withheld, answer.child, barrier_changed
         found = self._answers.get(key)
         if found is None:
             saga = self.sagas[number]
@@ -136,6 +142,14 @@ class Graph:
                 edges.extend(self._decided(saga, event, describe(event)))
             found = self._answers[key] = tuple(edges)
         return found
+
+    def reported(self, number: int, place: CallKey, answer: AttemptResult) -> tuple[Edge, ...]:
+        """Return the transition for a child's report, or nothing if the report changes nothing."""
+        key = number, place, answer, answer.child
+        if key not in self._answers:
+            report = ChildReport(self.steps[place[0]].name, place[1], answer)
+            self._answers[key] = tuple(self._commanded(self.sagas[number], ReportChildren(at=NOW, reports=(report,))))
+        return self._answers[key]
 
     def terms(self, number: int, step: int, *, barrier_added: bool) -> BarrierTerms:
         """Return the terms of a step's in-flight compensation."""
@@ -180,7 +194,7 @@ class Graph:
             released = decide(resumed, adopted).saga
             if saga.failure is None and released.failure is not None and released.failure.reason == "OUTCOME_UNKNOWN":
                 self.broken.append(("S4: the release alone rolls back a saga that may have committed", text))
-            if saga is backup and not (self.scenario.window or self.scenario.settle):
+            if saga is backup and not (self.scenario.window or self.scenario.settle or sleeps_until(self.plan)):
                 restarted = decide(restore.resume_paused(backup, Instant(0), NOW).saga, Adopted(NOW)).saga
                 if key_of(restarted, 0) != key_of(released, LOST_US):
                     self.broken.append(("S12: the time lost to a restore counts against a timer", text))
@@ -234,7 +248,7 @@ class Graph:
         except Exception as error:  # noqa: BLE001 - whatever the core raises here is the finding
             self.broken.append((f"core: it raised {type(error).__name__}: {error}", label))
             return
-        if isinstance(command, Signal) and not decision.changed:
+        if isinstance(command, Signal | ReportChildren) and not decision.changed:
             return
         self._check(Move(saga, command, decision), label, is_command=True)
         self._repeat_command(decision.saga, command, label)
@@ -260,6 +274,8 @@ class Graph:
         """A second command on a closed dead letter is refused."""
         if isinstance(command, Signal) and decide_command(saga, command).changed:
             self.broken.append(("S11: a repeated signal changed the saga", label))
+        if isinstance(command, ReportChildren) and decide_command(saga, command).changed:
+            self.broken.append(("S11: a repeated report changed the saga", label))
         closed = {letter.id for letter in saga.dead_letters if letter.closed_time is not None}
         if getattr(command, "letter", None) not in closed:
             return
@@ -352,7 +368,9 @@ class Graph:
 
     def _edge(self, before: Saga, decision: Decision, cause: Event | Command, label: str) -> Edge:
         left = tuple((self._place[step], direction) for step, direction in Move(before, cause, decision).abandoned)
-        return Edge(label, self._number(decision.saga, cause.at.now), left)
+        started = (each for each in decision.records.announced if each.child_id not in ("", CHILD_ID))
+        renewed = tuple((self._place[each.step], each.direction) for each in started)
+        return Edge(label, self._number(decision.saga, cause.at.now), left, renewed)
 
     def _in_flight(self, saga: Saga, place: CallKey) -> Intent:
         intent = saga.intent(self.steps[place[0]].name, place[1])
@@ -409,6 +427,7 @@ def new_saga(plan: Plan) -> Saga:
     return Saga(
         id=SagaId("s"),
         plan=plan,
+        input=b"%d" % UNTIL_US if sleeps_until(plan) else b"",
         created_time=zero,
         updated_time=zero,
         progress_time=zero,

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.commands import (
     Command,
+    ReportChildren,
     RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
@@ -148,7 +149,14 @@ def describe(what: Event | Command | str) -> str:
         case RequestLookup():
             return f"the lookup of {what.letter} runs before the resolution"
         case _:
-            return f"{what.step} gets the signal {what.payload}" if isinstance(what, Signal) else type(what).__name__
+            return _describe_other(what)
+
+
+def _describe_other(what: Event | Command) -> str:
+    if isinstance(what, ReportChildren):
+        step, direction, answer = what.reports[0]
+        return f"{step} {direction.lower()}: the report {answer.outcome} of {answer.child} arrives"
+    return f"{what.step} gets the signal {what.payload}" if isinstance(what, Signal) else type(what).__name__
 
 
 def _describe_answer(event: AttemptEnded) -> str:

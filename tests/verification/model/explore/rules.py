@@ -49,6 +49,7 @@ ROLLING_BACK = (SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED, SagaState
 FORWARD_KINDS = (StepKind.PIVOT, StepKind.RETRIABLE)
 INFORMATIONAL = (DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.DRIVER_FAILED)
 DATA_FAILURES = ("BINDING_FAILED", "TOO_MANY_ITEMS", "UNREADABLE_PAYLOAD", "SIGNAL_REJECTED", "SIGNAL_TIMED_OUT")
+DATA_FAILURES += ("SLEEP_TOO_LONG",)
 UNDONE = (IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED)
 
 
@@ -140,7 +141,7 @@ def undone_in_order(move: Move) -> Iterator[str]:
             yield f"{call} begins while an action or lookup is in flight"
         yield from (
             f"{call} begins before {later} is out of the way"
-            for later in _dependents(move.saga, call.step)
+            for later in dependents(move.saga, call.step)
             if not (unblocks_predecessors(move.saga, later) or _may_meet_outage(move.saga, later, call.step))
         )
         if move.saga.plan.failure_policy is FailurePolicy.HALT and _starts_a_branch_while_halted(move, call.step):
@@ -149,7 +150,7 @@ def undone_in_order(move: Move) -> Iterator[str]:
 
 def _awaits_forward_call(saga: Saga) -> bool:
     forward = (intent for intent in saga.intents if intent.in_flight and intent.direction is not Direction.COMPENSATION)
-    return not all(_is_stalled(saga, intent) for intent in forward)
+    return not all(intent.is_child or _is_stalled(saga, intent) for intent in forward)
 
 
 def _is_stalled(saga: Saga, intent: Intent) -> bool:
@@ -166,7 +167,7 @@ def _is_stalled(saga: Saga, intent: Intent) -> bool:
 
 def _may_meet_outage(saga: Saga, name: StepName, older: StepName) -> bool:
     """Whether a stuck compensation lets `older` overtake `name`: one of the same fan-out, or of a third party."""
-    if saga.plan.failure_policy is FailurePolicy.HALT:
+    if saga.plan.failure_policy is FailurePolicy.HALT or _awaits_child(saga, name):
         return False
     step, other = saga.plan.by_name[name], saga.plan.by_name[older]
     return any(
@@ -177,13 +178,17 @@ def _may_meet_outage(saga: Saga, name: StepName, older: StepName) -> bool:
     )
 
 
+def _awaits_child(saga: Saga, name: StepName) -> bool:
+    return any(intent.awaits_child for intent in saga.intents if intent.step == name)
+
+
 def _meets_outage(saga: Saga, name: StepName, older: StepName) -> bool:
     """Whether `older` must overtake `name`: a compensation is stalled, and none was answered or parked."""
     undos = [intent for intent in saga.intents if intent.direction is Direction.COMPENSATION]
     return all(undo.state is IntentState.PENDING for undo in undos) and _may_meet_outage(saga, name, older)
 
 
-def _dependents(saga: Saga, name: StepName) -> list[StepName]:
+def dependents(saga: Saga, name: StepName) -> list[StepName]:
     """Return the steps that depend on a step, directly or transitively."""
     found = [name]
     for step in saga.plan.steps:
@@ -199,15 +204,17 @@ def _starts_a_branch_while_halted(move: Move, name: StepName) -> bool:
     if before.intent(name, Direction.COMPENSATION) is not None:
         return False  # an operator retried it
     undos = (each for each in before.intents if each.direction is Direction.COMPENSATION)
-    if any(each.state is IntentState.PARKED and name in _dependents(before, each.step) for each in undos):
+    if any(each.state is IntentState.PARKED and name in dependents(before, each.step) for each in undos):
         return False  # the saga was terminated, and that compensation can be retried only after this one
-    begun = any(before.intent(later, Direction.COMPENSATION) is not None for later in _dependents(before, name))
+    begun = any(before.intent(later, Direction.COMPENSATION) is not None for later in dependents(before, name))
     return parked and before.state in ROLLING_BACK and not begun
 
 
 def settled(saga: Saga, step: StepPlan) -> bool:
     """Whether the rows say that a step needs no more compensation."""
     action = saga.intent(step.name, Direction.ACTION)
+    if action is not None and action.is_child and (action.awaits_child or action.state is IntentState.PARKED):
+        return False
     if action is None or step.kind is StepKind.READ_ONLY or isinstance(step.form, ForEachPlan):
         return True
     if action.state in (IntentState.REJECTED, IntentState.DROPPED, IntentState.SKIPPED):
@@ -250,10 +257,11 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
         )
         if not happened or step.compensation is None or saga.intent(step.name, Direction.COMPENSATION) is not None:
             continue
-        siblings = [each for each in saga.pending if declared_name(each.step) == declared_name(step.name)]
+        running = (each for each in saga.intents if each.state is IntentState.PENDING or each.awaits_child)
+        siblings = [each for each in running if declared_name(each.step) == declared_name(step.name)]
         if step.item_of and len(siblings) >= step.item_of.concurrency:
             continue
-        later_steps = _dependents(saga, step.name)
+        later_steps = dependents(saga, step.name)
         if all(unblocks_predecessors(saga, later) or _meets_outage(saga, later, step.name) for later in later_steps):
             yield f"nothing holds back the compensation of {step.name}, and it does not begin"
 
@@ -269,12 +277,17 @@ def point_of_no_return_holds(move: Move) -> Iterator[str]:
             continue
         if kind in FORWARD_KINDS and not saga.point_of_no_return_passed:
             yield f"{call} is made before the point of no return is set"
-        if saga.state is not SagaState.RUNNING:
+        if saga.state is not SagaState.RUNNING and not _aborts_child(saga, call):
             yield f"{call} is made while the saga is {saga.state}"
     if move.before.point_of_no_return_passed and not saga.point_of_no_return_passed and not _pivot_is_off(saga):
         yield "the point of no return was cleared without proof"
     if saga.state in ROLLING_BACK and saga.point_of_no_return_passed:
         yield f"the saga is {saga.state} past the point of no return"
+
+
+def _aborts_child(saga: Saga, call: Call) -> bool:
+    action = saga.intent(call.step, Direction.ACTION)
+    return saga.state is SagaState.COMPENSATING and action.is_child and action.unsettled
 
 
 def _pivot_is_off(saga: Saga) -> bool:
@@ -358,6 +371,8 @@ def pauses_cost_nothing(move: Move) -> Iterator[str]:
     cause = move.cause
     if not (isinstance(cause, AttemptEnded) and cause.at.interrupted and cause.answer.outcome is Outcome.UNKNOWN):
         return
+    if cause.answer.child is not None:
+        return  # the call waits for its child
     before, after = (saga.intent(cause.step, cause.direction) for saga in (move.before, move.saga))
     healthy = (
         move.before.state is SagaState.RUNNING
@@ -440,13 +455,13 @@ def in_flight_matches_calls(move: Move) -> Iterator[str]:
 
 
 def ended_sagas_are_not_due(move: Move) -> Iterator[str]:
-    """An ended saga has a due time only while an `on_compensated` step is pending."""
+    """An ended saga has a due time only while an `on_compensated` step is pending or waits for its child."""
     saga = move.saga
     if (
         saga.state.ended
         and saga.due_time is not None
         and not isinstance(move.cause, DriverFailed)
-        and all(intent.state is not IntentState.PENDING for intent in saga.intents)
+        and not any(intent.state is IntentState.PENDING or intent.awaits_child for intent in saga.intents)
     ):
         yield "the saga has ended and still has a due time"
 
@@ -517,16 +532,19 @@ def dead_letters_match_parked_intents(move: Move) -> Iterator[str]:
 
 
 def never_abandoned(move: Move) -> Iterator[str]:
-    """An unfinished saga has a due time or needs an operator. A pending call always has a due time."""
+    """An unfinished saga has a due time, needs an operator or waits for a child. A pending call has a due time."""
     saga = move.saga
     pending = [intent for intent in saga.intents if intent.state is IntentState.PENDING]
     if saga.due_time is None and pending:
         yield "a call is pending without a due time"
+    pending += [intent for intent in saga.intents if intent.awaits_child]
     if saga.state.ended:
+        if pending and saga.due_time is None:
+            yield "retention may remove a saga that waits for its child"
         if any(intent.step not in _on_compensated_steps(saga) for intent in pending):
             yield "the saga has ended and still waits for something"
         return
-    if saga.due_time is None and not saga.attention_required:
+    if saga.due_time is None and not (saga.attention_required or pending):
         yield "the saga has no due time and no dead letter"
     if saga.state is SagaState.COMPENSATION_FAILED and (not saga.attention_required or pending):
         yield "compensation failed, but no dead letter is open or a call is pending"
@@ -548,7 +566,7 @@ def retries_keep_the_order(move: Move) -> Iterator[str]:
             again = before is not None and before.state is IntentState.PARKED and intent.state is IntentState.PENDING
             if not again or intent.direction is not Direction.COMPENSATION:
                 continue
-            for later in _dependents(move.saga, intent.step):
+            for later in dependents(move.saga, intent.step):
                 if not settled(move.saga, move.saga.plan.by_name[later]):
                     yield f"the compensation of {intent.step} is retried before that of {later} is settled"
 

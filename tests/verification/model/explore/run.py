@@ -11,7 +11,10 @@ import time
 from functools import partial
 
 from tests.verification.model.explore.client_driven import CLIENT_SCENARIOS, ClientScenario, explore_client
+from tests.verification.model.explore.deliveries import DELIVERY_SCENARIOS, DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Findings, explore
+from tests.verification.model.explore.parent_scenarios import PARENT_SCENARIOS
+from tests.verification.model.explore.parents import ParentScenario, explore_parent
 from tests.verification.model.explore.restored_clients import RESTORED_SCENARIOS, RestoredScenario, explore_restored
 from tests.verification.model.explore.scenarios import EVERYTHING
 from tests.verification.model.explore.shapes import Scenario
@@ -31,9 +34,9 @@ def main() -> int:
     parser.add_argument("--mixed", type=int, default=100, help="how many mixed sagas (default: 100; none with --only)")
     arguments = parser.parse_args()
     explored = partial(_explored, max_states=arguments.max_states)
-    chosen: list[Scenario | ClientScenario | int] = [
+    chosen: list[Scenario | ClientScenario | DeliveryScenario | int] = [
         scenario
-        for scenario in (*EVERYTHING, *CLIENT_SCENARIOS, *RESTORED_SCENARIOS)
+        for scenario in (*EVERYTHING, *PARENT_SCENARIOS, *DELIVERY_SCENARIOS, *CLIENT_SCENARIOS, *RESTORED_SCENARIOS)
         if arguments.only in str(scenario)
     ]
     chosen += [] if arguments.only else range(arguments.mixed)
@@ -59,11 +62,17 @@ def print_line(line: str) -> None:
     sys.stdout.flush()
 
 
-def _explored(chosen: Scenario | ClientScenario | int, *, max_states: int) -> tuple[str, Findings, int]:
+def _explored(
+    chosen: Scenario | ClientScenario | DeliveryScenario | int, *, max_states: int
+) -> tuple[str, Findings, int]:
     """Run a scenario or a seed's walks. Return its description, the findings and the peak memory in MiB."""
     if isinstance(chosen, int):
         scenario, findings = random_walks(chosen, walks=WALKS)
         description = f"mixed {chosen}: {scenario}"
+    elif isinstance(chosen, ParentScenario):
+        findings, description = explore_parent(chosen), str(chosen)
+    elif isinstance(chosen, DeliveryScenario):
+        findings, description = explore_deliveries(chosen), str(chosen)
     elif isinstance(chosen, RestoredScenario):
         findings, description = explore_restored(chosen), str(chosen)
     elif isinstance(chosen, ClientScenario):

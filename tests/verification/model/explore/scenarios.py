@@ -194,6 +194,20 @@ def _timers() -> list[Scenario]:
     ]
 
 
+def _sleeps_from_data() -> list[Scenario]:
+    """Lengths and ends that are ahead, past, beyond the timeout or unset, on both sides of the point of no return."""
+    base = replace(PLAIN, lookup=False)
+    calm = replace(base, crashes=False, timeouts=False, aborts=False)
+    sleeps = [letter + mark for letter in "DA" for mark in ("", "<", ">", "=")]
+    shapes = (*sleeps, *(f"P-{each}" for each in sleeps), "C-A", "C-D>", "A>~", "A!-D?", "(A|D)", "(A|C)")
+    return [
+        *(replace(base, shape=shape) for shape in shapes),
+        *(replace(calm, shape=shape, operator=True, terminate=True) for shape in shapes),
+        *(replace(base, shape=shape, clock_faults=True, late=True) for shape in ("D", "A", "P-D", "P-A")),
+        *(replace(calm, shape=shape, restores=True) for shape in ("D", "A", "P-D", "P-A")),
+    ]
+
+
 def _barriers() -> list[Scenario]:
     """Rejections that a barrier stores as responses, and barriers without a row for an action that happened."""
     found: list[Scenario] = []
@@ -276,7 +290,7 @@ def _restores() -> list[Scenario]:
     ]
 
 
-TIMERS = tuple(_timers())
+TIMERS = (*_timers(), *_sleeps_from_data())
 FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 

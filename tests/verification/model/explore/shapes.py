@@ -24,6 +24,7 @@ from amends_coordinator.core.model.plan import (
     UnreadableResponseError,
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
+from tests.support.core.sagas import child_call, count_child_calls
 
 TICK_US = 1_000_000
 FAR_US = 1_000_000 * TICK_US
@@ -38,6 +39,8 @@ REDEPLOYED = "redeployed"
 WINDOW_US = 4 * TICK_US
 SETTLE_US = TICK_US
 GRACE_US = TICK_US
+UNTIL_US = 3 * TICK_US
+"""The time in the saga's input, for a sleep that reads its end."""
 
 KINDS = {
     "C": StepKind.COMPENSATABLE,
@@ -48,6 +51,8 @@ KINDS = {
     "W": StepKind.READ_ONLY,  # waits for a signal
     "T": StepKind.READ_ONLY,  # waits for a signal, and continues on its timeout
     "S": StepKind.READ_ONLY,  # sleeps
+    "D": StepKind.READ_ONLY,  # sleeps for a duration from the data
+    "A": StepKind.READ_ONLY,  # sleeps until a time from the data
     "L": StepKind.READ_ONLY,  # polls
 }
 
@@ -61,7 +66,9 @@ class Scenario:
             A letter may be followed by "?" (true condition), "!" (false condition), "~" (best effort), a digit
             (fan-out over that many items, with room for all but one at a time) or "+" (too many items). With
             "*", the step's calls go to a second participant. With "/", a fan-out runs one item at a time. With
-            "^", the condition reads a field that a response lacks.
+            "^", the condition reads a field that a response lacks. A time from the data may be past ("<"), beyond
+            the timeout (">") or unset ("="). The action may be a child saga ("@") or a detached one ("&"), and the
+            compensation may be a child saga ("%"). Only `parents.py` explores those three.
         refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
         needs_response: The compensation's request is built from the action's response.
         settle, window, already_done, at_most_once, park: Step options, applied to every step.
@@ -159,7 +166,8 @@ def plan_of(scenario: Scenario) -> Plan:
             ends.extend(after)
         frontier = tuple(ends)
     follow_up = (step_of(StepName("z"), StepKind.RETRIABLE, (), scenario),) if scenario.follow_up else ()
-    return Plan("small", DefinitionVersion("0" * 16), tuple(steps), FAR_US, scenario.policy, follow_up)
+    plan = Plan("small", DefinitionVersion("0" * 16), tuple(steps), FAR_US, scenario.policy, follow_up)
+    return count_child_calls(plan)
 
 
 def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
@@ -167,6 +175,7 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
     if "*" in marks:
         action, undo = replace(step.action, method="bank.Bank/Do"), replace(step.compensation, method="bank.Bank/Undo")
         step = replace(step, action=action, compensation=undo)
+    step = _with_children(step, marks)
     if letter == "U":
         step = replace(step, action=NO_CALL, lookup=None, lookup_seals=False, form=UNDO_ONLY)
     elif letter in "WT":
@@ -174,14 +183,39 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
         step = replace(step, action=NO_CALL, form=wait)
     elif letter == "S":
         step = replace(step, action=NO_CALL, form=SleepPlan(duration_us=2 * TICK_US))
+    elif letter in "DA":
+        step = replace(step, action=NO_CALL, form=_sleep_from_data(marks, is_until=letter == "A"))
     elif letter == "L":
         step = replace(step, form=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
-    if size := marks.strip("?!~*/^"):
+    if size := marks.strip("?!~*/^<>=@&%"):
         count = MAX_ITEMS + 1 if size == "+" else int(size)
         step = step.fanned_out(1 if "/" in marks else max(1, count - 1), lambda _: count)
     if "^" in marks:
         return replace(step, when=unreadable)
     return replace(step, when=lambda _: "?" in marks) if {"?", "!"} & set(marks) else step
+
+
+def _with_children(step: StepPlan, marks: str) -> StepPlan:
+    if {"@", "&"} & set(marks):
+        action = child_call(step.action, detached="&" in marks)
+        step = replace(step, action=action, lookup=None, lookup_seals=False, participant="shop.Shop")
+    if "%" in marks:
+        step = replace(step, compensation=child_call(step.compensation))
+    return step
+
+
+def _sleep_from_data(marks: str, *, is_until: bool) -> SleepPlan:
+    def read_us(payloads):
+        if "<" in marks or ">" in marks:
+            return -FAR_US if "<" in marks else 4 * FAR_US
+        return int(payloads.input) if is_until else 2 * TICK_US
+
+    return SleepPlan(read_us=unreadable if "=" in marks else read_us, is_until=is_until)
+
+
+def sleeps_until(plan: Plan) -> bool:
+    """Whether a sleep of the plan reads its end from the data."""
+    return any(plan.by_name[name].form.is_until for name in plan.sleeps)
 
 
 def unreadable(_payloads):
