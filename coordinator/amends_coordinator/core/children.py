@@ -107,10 +107,9 @@ def stop_child(draft: Draft, action: Intent) -> None:
         draft.move(action, IntentMove.DROP)
 
 
-def recall(draft: Draft, call: Intent) -> None:
-    """End the wait for a child that may be running, and make another attempt due."""
+def recall(draft: Draft, call: Intent, message: str = "") -> None:
+    """End the wait for a child that may be running, and make another attempt due. `message` becomes its error."""
     if call.attempts[-1].end_time is None:
-        message = f"child saga {call.child_id} had not ended"
         call = draft.close_attempt(call, AttemptResult(outcome=Outcome.UNKNOWN, message=message))
     if call.state is IntentState.WAITING:
         call = draft.move(call, IntentMove.CALL_AGAIN)

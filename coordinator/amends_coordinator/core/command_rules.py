@@ -305,7 +305,8 @@ def _terminate(draft: Draft, command: Terminate) -> None:
         raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is already {draft.saga.state}")
     for call in draft.intents:
         if call.state is IntentState.WAITING and call.is_child:
-            children.recall(draft, call)  # it is then parked like any call that may have run
+            # It is then parked like any call that may have run.
+            children.recall(draft, call, f"child saga {call.child_id} had not ended")
     if draft.saga.state is SagaState.RUNNING and draft.saga.point_of_no_return_passed:
         for step in draft.steps_and_items():
             _terminate_forward(draft, step)

@@ -5,11 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from amends_coordinator.core.children import parent_link, with_links
+from amends_coordinator.core.command_rules import decide_command
+from amends_coordinator.core.commands import Terminate
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.events import Woken
 from amends_coordinator.core.model.links import MAX_ID_LENGTH, Parent, derived_id
 from amends_coordinator.core.model.states import ACTION
-from tests.support.core.sagas import child, pivot, read, retriable, saga_of, step, undone_by_child
+from tests.support.core.sagas import at, child, pivot, read, retriable, saga_of, step, undone_by_child
 from tests.support.core.stories import play
 
 pytestmark = pytest.mark.unit
@@ -105,6 +110,22 @@ def test_rollback_aborts_a_child_and_waits_for_it() -> None:
           call pay compensation #1
         """,
     )
+
+
+def test_abort_is_no_error_but_terminate_names_the_child() -> None:
+    waiting = play(
+        saga_of(SHIP),
+        """
+        start
+          call ship action #1 to order-1~ship
+        ship child needs an operator
+          ship action WAITING
+        """,
+    )
+    aborting = decide(structs.replace(waiting, abort_requested=True), Woken(at(2))).saga.intent("ship", ACTION)
+    assert (aborting.attempt, aborting.last_error) == (2, "")
+    terminated = decide_command(waiting, Terminate(at=at(2), reason="")).saga
+    assert terminated.dead_letters[0].last_error == "child saga order-1~ship had not ended"
 
 
 def test_child_that_commits_despite_the_abort_is_compensated() -> None:

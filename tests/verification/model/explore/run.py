@@ -36,7 +36,7 @@ def main() -> int:
     explored = partial(_explored, max_states=arguments.max_states)
     chosen: list[Scenario | ClientScenario | DeliveryScenario | int] = [
         scenario
-        for scenario in (*EVERYTHING, *PARENT_SCENARIOS, *DELIVERY_SCENARIOS, *CLIENT_SCENARIOS, *RESTORED_SCENARIOS)
+        for scenario in (*PARENT_SCENARIOS, *DELIVERY_SCENARIOS, *EVERYTHING, *CLIENT_SCENARIOS, *RESTORED_SCENARIOS)
         if arguments.only in str(scenario)
     ]
     chosen += [] if arguments.only else range(arguments.mixed)
