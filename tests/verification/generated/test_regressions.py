@@ -107,6 +107,11 @@ def test_scenario_fails_only_without_its_rule(name, monkeypatch):
     assert rule in {each.rule for each in simulate(scenario).violations}
 
 
+def test_retention_resumes_after_a_restore():
+    restore = Incident("restore", at_s=1, duration_s=400, amount_s=20)
+    assert simulate(Scenario(0, (Saga("s", (Step("a"),)),), (restore,), retention_s=20)).violations == []
+
+
 @pytest.mark.slow
 def test_compensation_gets_the_lost_response_from_a_declared_barrier(monkeypatch):
     """S4: few seeds lose the only reply of a step that has a declared compensation and no lookup."""

@@ -106,7 +106,8 @@ class WatchedLedger(MemoryLedger):
         await self._idle(self._next_due_time())
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
-        if not (count := await super().purge(ended_before=ended_before, limit=limit)):
+        count = await super().purge(ended_before=ended_before, limit=limit)
+        if not (count or self.store.is_restoring):  # The end of a restore is no write, so it would wake nothing.
             kept = (record.stored.saga.ended_time for record in self.store.records.values() if not record.stored.purged)
             oldest = min((each for each in kept if each is not None and each >= ended_before), default=None)
             await self._idle(None if oldest is None else oldest + self._clock.now() - ended_before)
