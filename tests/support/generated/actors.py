@@ -18,10 +18,10 @@ from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from tests.support.generated.declared import record_outcome, run_declared, send_signals, start
 from tests.support.generated.driven import Program, run_driven
-from tests.support.generated.evidence import BY_HAND, Letter, Outcome, Pause, Summary
+from tests.support.generated.evidence import BY_HAND, Evidence, Letter, Outcome, Pause, Summary
 from tests.support.generated.options import script_of
 from tests.support.generated.participants import Receipt, Undo
-from tests.support.generated.scenario import Run
+from tests.support.generated.scenario import HANDLER, Run
 from tests.support.generated.services import payload_of
 
 ENDED = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED)
@@ -53,6 +53,7 @@ class Host:
         loses_writes: That restore loses writes.
         has_lost_writes: It has begun to do so.
         client_kills: The functions that kill the clients of client-driven sagas before such a restore.
+        pauses: The `Pause` of each saga that the restore paused, by its id.
     """
 
     blocking, declares, purges, restore, loses_writes = None, False, False, None, False
@@ -60,7 +61,7 @@ class Host:
     def __init__(self, *, client, connect, operator, databases, now, quiet_s):
         self.client, self.connect, self.operator = client, connect, operator
         self.databases, self.now, self.quiet_s = databases, now, quiet_s
-        self.client_kills, self.has_lost_writes = [], False
+        self.client_kills, self.has_lost_writes, self.pauses = [], False, {}
 
     def client_of(self, saga):
         return self.blocking if saga.blocking else self.client
@@ -101,32 +102,35 @@ async def until_answered(method, request):
 
 async def release_restored(host, evidences, stopped_s, hold_s):
     """Follow the guide after a restore: inspect the paused sagas, repeat lost signals, and release the hold."""
-    paused = []
-    for evidence in evidences:
+    paused, started = [], {evidence.saga_id: evidence for evidence in evidences}
+    has_relatives = any(evidence.saga.has_relatives for evidence in evidences)
+    for saga_id in [each.saga_id async for each in host.client.list()] if has_relatives else started:
         with suppress(SagaNotFoundError):
-            found = await host.client.get(evidence.saga_id)
-            paused += [(evidence, _summary(found))] * found.HasField("pause_time")
+            found = await host.client.get(saga_id)
+            paused += [(saga_id, _summary(host, found))] * found.HasField("pause_time")
             if host.loses_writes:
-                await send_signals(host.client, evidence, at_once=True)
+                await send_signals(host.client, started[saga_id], at_once=True)
     await asyncio.sleep(hold_s)
-    for evidence, summary in paused:
-        evidence.pause = Pause(summary.state, summary.failure_reason, stopped_s, host.now())
+    for saga_id, summary in paused:
+        host.pauses[saga_id] = Pause(summary.state, summary.failure_reason, stopped_s, host.now())
     await host.command("ReleaseHold", pb.ReleaseHoldRequest(scope=pb.Hold.SCOPE_EVERYTHING, **AUDIT))
 
 
 async def play(host, evidence):
     """Run a saga until it has no work left, and fill in its evidence."""
-    saga = evidence.saga
+    saga, evidence.started_s = evidence.saga, host.now()
+    evidence.started_at = host.databases["left"].date_of(evidence.started_s)
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task((run_driven if saga.runs else run_declared)(host, evidence))]
             tasks += [group.create_task(_send(host, evidence, command)) for command in saga.commands]
-            await Operator(host, evidence).attend([*tasks, host.restore] if host.restore else tasks)
+            await Operator(host, evidence, group).attend([*tasks, host.restore] if host.restore else tasks)
         if host.purges and evidence.summary is not None:
             await _return_after_purge(host, evidence)
     except* Exception as errors:  # noqa: BLE001 - the oracle reports them
         evidence.errors += [(type(error).__name__, str(error)) for error in _leaves(errors)]
-    evidence.finished = True
+    for each in evidence.family():
+        each.finished, each.pause = True, host.pauses.get(each.saga_id)
 
 
 async def _return_after_purge(host, evidence):
@@ -173,49 +177,86 @@ async def _send(host, evidence, command):
 
 
 class Operator:
-    """Settles one saga's dead letters. Each finding is true, because it comes from the participant's data."""
+    """Settles one saga's dead letters. Each finding is true, because it comes from the participant's data.
 
-    def __init__(self, host, evidence):
+    Each relative gets an operator of its own once it is found. `group` then sends its signals and commands.
+    """
+
+    def __init__(self, host, evidence, group):
         self._host, self._evidence, self._saga = host, evidence, evidence.saga
         self._first_seen_s, self._retried, self._has_seen_end = {}, set(), False
+        self._group, self._tasks, self._relatives, self._is_done = group, [], {}, False
 
     async def attend(self, tasks):
-        """Return once the tasks are done and the saga needs nothing more."""
-        delay_s = 1.0
+        """Return once the tasks are done and the saga and its relatives need nothing more."""
+        self._tasks, delay_s = tasks, 0.15 if self._saga.labels else 1.0
         while True:
             running = [task for task in tasks if not task.done()]
             await (asyncio.wait(running, timeout=delay_s) if running else asyncio.sleep(delay_s))
             delay_s = min(delay_s * 1.5, self._host.quiet_s)
-            is_last = all(task.done() for task in tasks)
             try:
-                found = await self._host.client.get(self._evidence.saga_id)
+                if await self._inspect():
+                    return
             except SagaNotFoundError:
                 if not running:  # the client died before its first request arrived
                     return
-                continue
-            if not (found.purged and self._has_seen_end):
-                self._evidence.summary = _summary(found)
-            letters = [letter for letter in found.dead_letters if not letter.HasField("close_time")]
-            self._has_seen_end = found.state in ENDED and not letters and not found.HasField("due_time")
-            if is_last and self._has_seen_end:
-                return
-            if self._host.has_lost_writes and not self._host.restore.done():
-                self._retried.clear()  # the ledger no longer shows those retries
-                continue
+
+    async def _inspect(self):
+        """Read the saga and its relatives, and settle their dead letters. Return whether nothing is left to do."""
+        if self._is_done:
+            return True
+        is_last = all(task.done() for task in self._tasks)
+        found = await self._host.client.get(self._evidence.saga_id)
+        if not (found.purged and self._has_seen_end):
+            self._evidence.summary = _summary(self._host, found)
+        self._evidence.letters |= {letter.dead_letter_id: _letter(letter) for letter in found.dead_letters}
+        letters = [letter for letter in found.dead_letters if not letter.HasField("close_time")]
+        self._has_seen_end = found.state in ENDED and not letters and not found.HasField("due_time")
+        are_done = [await self._inspect_relative(label) for label in self._labels(found)]
+        self._is_done = is_last and self._has_seen_end and all(are_done)
+        if self._host.has_lost_writes and not self._host.restore.done():
+            self._retried.clear()  # the ledger no longer shows those retries
+        else:
             for letter in letters:
                 await self._settle(letter, found)
+        return self._is_done
+
+    def _labels(self, found):
+        """Return the labels of the relatives that may exist. The oracle reports the calls of any other id."""
+        if not self._saga.has_relatives:
+            return []
+        ids = [intent.child_saga_id for intent in found.intents]
+        ids += [each for database in self._host.databases.values() for each in database.ids_below(found.saga_id)]
+        labels = {each.removeprefix(f"{found.saga_id}~").partition("~")[0] for each in ids}
+        labels |= {f"dead-letter-{number + 1}" for number in range(len(self._evidence.letters))}
+        labels |= {*self._relatives, *self._saga.labels}
+        return sorted(filter(self._saga.relative, labels))
+
+    async def _inspect_relative(self, label):
+        if label not in self._relatives:
+            host, evidence = self._host, Evidence(f"{self._evidence.saga_id}~{label}", self._saga.relative(label))
+            try:
+                await host.client.get(evidence.saga_id)
+            except SagaNotFoundError:
+                return True
+            self._evidence.relatives[label] = evidence
+            operator = self._relatives[label] = Operator(host, evidence, self._group)
+            work = [send_signals(host.client, evidence), *(_send(host, evidence, c) for c in evidence.saga.commands)]
+            operator._tasks = [*map(self._group.create_task, work), *filter(None, [host.restore])]
+        return await self._relatives[label]._inspect()
 
     async def _settle(self, letter, found):
         reason, call = _letter(letter).reason, (letter.step, letter.direction)
         first_seen_s = self._first_seen_s.setdefault(letter.dead_letter_id, self._host.now())
-        retries_first = self._saga.operator in ("retry", "force") or reason == "TERMINATED"
+        children = self._evidence.started_by(letter.step, _letter(letter).direction)
+        retries_first = self._saga.operator in ("retry", "force") or (reason == "TERMINATED" and not children)
         if reason in NOTICES:
             await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
         elif reason == "OUTCOME_UNKNOWN" and not letter.step:
             await self._decide_restored(letter, call)
         elif reason != "LATE_REPORT" and retries_first and call not in self._retried:
             await self._retry(letter, call)
-        elif self._host.now() >= first_seen_s + self._host.quiet_s:
+        elif self._host.now() >= first_seen_s + self._host.quiet_s and all(map(_has_ended, children)):
             step = self._saga.step(letter.step)
             with self._host.databases[step.participant].account(found.saga_id, letter.step) as account:
                 finding = self._repair(account, letter, step, found)
@@ -248,26 +289,31 @@ class Operator:
     def _repair(self, account, letter, step, found):
         """Do what is needed by hand. Return the resolution and the response, or None to decide later."""
         by_hand = self._saga.operator == "by_hand"
+        undone = {row.ticket for row in account.rows("undo")}
+        children = [each.saga_id for each in self._evidence.started_by(letter.step, "action") if each.committed]
+        live = account.live() + [ticket for ticket in children if ticket not in undone]
+        if any(each.committed for each in self._evidence.started_by(letter.step, "compensation")):
+            return saga_pb2.RESOLUTION_HAPPENED, None
         if _letter(letter).reason == "LATE_REPORT":
             if found.state not in ENDED:
                 return None
-            _undo_by_hand(account, keep=int(found.state == ENDED[0] and step.name not in self._evidence.rejections))
+            keep = int(found.state == ENDED[0] and step.name not in self._evidence.rejections)
+            _undo_by_hand(account, live[keep:])
             return saga_pb2.RESOLUTION_UNDONE_BY_HAND, None
         if letter.direction == saga_pb2.DIRECTION_COMPENSATION or (by_hand and step.form in ("step", "effect")):
-            _undo_by_hand(account)
+            _undo_by_hand(account, live)
             return saga_pb2.RESOLUTION_UNDONE_BY_HAND, None
-        if (
-            by_hand
-            and step.form in ("retriable", "on_compensated")
-            and letter.step in step.names
-            and not account.live()
-        ):
-            account.do(BY_HAND)
-        if not (live := account.live()):
+        if step.detached and self._evidence.started_by(letter.step, "action"):
+            return saga_pb2.RESOLUTION_HAPPENED, None
+        if by_hand and step.form in ("retriable", "on_compensated") and letter.step in step.names and not live:
+            live = [account.do(BY_HAND)]
+        if not live:
             self._evidence.accepted.add(f"waive:{letter.step}")
             return saga_pb2.RESOLUTION_DID_NOT_HAPPEN, None
+        if step.detached or step.name == HANDLER:
+            return saga_pb2.RESOLUTION_HAPPENED, None
         response = Undo(script_of(self._saga, step), live[0]) if step.form == "effect" else Receipt(live[0])
-        return saga_pb2.RESOLUTION_HAPPENED, payload_of(step, response)
+        return saga_pb2.RESOLUTION_HAPPENED, response if step.child else payload_of(step, response)
 
     async def _resolve(self, letter, resolution, response=None):
         request = pb.ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, resolution=resolution, **AUDIT)
@@ -279,8 +325,12 @@ class Operator:
         await self._host.command("ResolveDeadLetter", request)
 
 
-def _undo_by_hand(account, keep=0):
-    for ticket in account.live()[keep:]:
+def _has_ended(evidence):
+    return evidence.summary.state in ("COMMITTED", "COMPENSATED")
+
+
+def _undo_by_hand(account, tickets):
+    for ticket in tickets:
         account.add("undo", ticket, BY_HAND)
 
 
@@ -289,9 +339,10 @@ def _letter(letter):
     return Letter(letter.step, direction, saga_pb2.DeadLetter.Reason.Name(letter.reason).removeprefix("REASON_"))
 
 
-def _summary(saga):
+def _summary(host, saga):
     state, letters = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_"), tuple(map(_letter, saga.dead_letters))
     failure = saga.failure
     failure_s = max(0, failure.failure_time.ToMilliseconds() - saga.create_time.ToMilliseconds()) / 1_000
-    failed = tuple(saga.failed_steps)
-    return Summary(state, saga.unproven, failure.step, failure.reason, failed, letters, failure_s, saga.purged)
+    failed_at_s = failure.failure_time.ToMicroseconds() / 1e6 - host.databases["left"].epoch_s
+    cause = (failure.step, failure.reason, tuple(saga.failed_steps))
+    return Summary(state, saga.unproven, *cause, letters, failure_s, saga.purged, failed_at_s)

@@ -15,17 +15,21 @@ SHORT_BUDGET_S = 3
 
 
 class Causes:
-    """The causes of setbacks that exist for one saga. `is_paused`: a restore paused it, which stops its timers."""
+    """The causes of setbacks that exist for one saga. `is_paused`: a restore paused it, which stops its timers.
 
-    def __init__(self, saga, scenario, *, is_paused=False):
-        self._saga, self._scenario, self._is_paused = saga, scenario, is_paused
+    A step whose action is a child can always fail here. `relatives.py` demands a child that rolled back.
+    """
+
+    def __init__(self, saga, scenario, *, is_paused=False, is_relative=False):
+        self._saga, self._scenario, self._is_paused, self._is_relative = saga, scenario, is_paused, is_relative
         self._kinds = {incident.kind for incident in scenario.incidents}
         self.is_interrupted = any(kind.startswith(INTERRUPTIONS) for kind in self._kinds)
         self._is_real = "processes" in self._kinds
 
     def is_exact(self, step):
-        """Whether every instance that may get a call of the step has a barrier."""
-        return step.guard in EXACT_GUARDS and not self._meets_old_instance(step)
+        """Whether every instance that may get a call of the step has a barrier. Two services cannot share one."""
+        is_split = step.undo_child and not step.child
+        return step.guard in EXACT_GUARDS and not (self._meets_old_instance(step) or is_split)
 
     def _meets_old_instance(self, step):
         return step.guard == "rolling" and "rollout" in self._kinds
@@ -47,17 +51,18 @@ class Causes:
         return any(kind.startswith("clock") for kind in self._kinds)
 
     def can_miss_signal(self, step):
-        return step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
+        """A child gets its signals only after its operator has found it."""
+        return self._is_relative or step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
 
     def can_fail(self, step):
         """Whether the step's action can end without a success."""
         if step.is_timer:
-            return step.behavior == "decline"
+            return bool(step.behavior or (step.reads and self.can_time_out()))
         if step.form == "wait_for":
             return step.behavior == "decline" or self.can_miss_signal(step)
         if step.form == "effect":
             return bool(step.behavior or step.caller) or self.stops_client or self.can_expire(step)
-        if step.behavior in ("reject", "decline") or step.polls == NEVER or self._hits(step, "hung"):
+        if step.child or step.behavior in ("reject", "decline") or step.polls == NEVER or self._hits(step, "hung"):
             return True
         faults = [fault for fault in step.faults if fault.direction == "action" and fault.kind != "duplicate"]
         if step.codes == "added" and any(fault.kind == "data_loss" for fault in faults):
@@ -119,6 +124,8 @@ class Causes:
     def longest_undo_wait_s(self, step):
         """L2: another participant's outage delays a compensation by about one budget. Other cases have no bound."""
         saga, incidents = self._saga, self._scenario.incidents
+        if self._is_relative or saga.has_relatives:
+            return math.inf
         if self._kinds != {"down"} or self._hits(step, "down") or saga.runs or saga.commands or saga.policy == "HALT":
             return math.inf
         is_plain = not any(each.faults or each.behavior or each.undo_behavior or each.lookup for each in saga.steps)
@@ -126,10 +133,14 @@ class Causes:
         is_alone = len(incidents) == len(self._scenario.sagas) == 1 and not self._scenario.capacity
         return SHORT_BUDGET_S + 2 * SLACK_S if is_plain and is_alone and budgets == {"short"} else math.inf
 
+    def longest_abort_s(self):
+        """Return how long a child can run on after its parent began to roll back."""
+        return math.inf if self._scenario.capacity or self.can_shorten_timers else self._stall_s() + 1
+
     def can_park(self, step):
         """Whether any call of the step can need an operator."""
         if step.is_timer:
-            return False
+            return step.form == "sleep" and self.can_fail(step)
         is_refused = step.undo_behavior == "reject" or self._meets_old_instance(step)  # its action may have no row
         return self.can_fail(step) or self.can_be_unknown(step) or is_refused or step.defers_undo
 
@@ -162,8 +173,10 @@ class Causes:
         return total_s + sum(run.delay_s + saga.idle_timeout_s * self.can_go_idle() for run in saga.runs)
 
     def _step_s(self, step):
+        if step.child:
+            return Causes(step.child, self._scenario, is_relative=True)._longest_s()
         if step.form in ("wait_for", "poll", "sleep") and not step.faults and not step.behavior:
-            wait_s = step.wait_s + SLACK_S
+            wait_s = max(0, step.wait_s) + SLACK_S
         elif step.best_effort and step.retry == "short" and not step.lookup:
             return SHORT_BUDGET_S + (step.timeout_s or 5) + 2 * SLACK_S  # however long the outage lasts
         else:
@@ -173,7 +186,7 @@ class Causes:
 
     def _others_s(self):
         """On a full node, a saga also waits for the others."""
-        return 3_600 * (len(self._scenario.sagas) > 1)
+        return 3_600 * (len(self._scenario.sagas) > 1 or self._is_relative or self._saga.has_relatives)
 
     def _stall_s(self, *, for_client=False):
         """Return the longest time for which incidents and holds can stop all of the saga's work."""

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
 from grpc import StatusCode
@@ -22,9 +23,11 @@ from amends.errors import (
 from amends.v1 import saga_pb2
 from tests.support.generated import options
 from tests.support.generated.options import RETRIES, given, seconds
-from tests.support.generated.participants import Receipt, Refund, Undo, Work
+from tests.support.generated.participants import Receipt, Refund, Timing, Undo, Work
 from tests.support.generated.scenario import ANSWERS
 from tests.support.generated.services import is_protobuf, methods_of
+
+TOO_LONG = timedelta(days=400)
 
 
 @dataclass
@@ -44,6 +47,8 @@ class Order:
     left: str = "left"
     right: str = "right"
     legacy: str = "legacy"
+    delay: timedelta = timedelta()
+    due: datetime = datetime(2000, 1, 1, tzinfo=UTC)
 
 
 @dataclass
@@ -61,40 +66,65 @@ class Reply(Decision):
 
 
 class Builder:
-    """Adds the steps of one generated saga to an `amends.Saga`."""
+    """Adds the steps of one generated saga to an `amends.Saga`. A child returns its id as its ticket."""
 
-    def __init__(self, saga):
+    def __init__(self, saga, *, is_child=False):
         self._saga, self._steps = saga, {}
-        output = Receipt if saga.output else None
+        output = Receipt if saga.output or is_child else None
         self.built = amends.Saga(saga.name, input=Order, output=output, **options.saga_options(saga))
         forms = {"undo_only": self._undo_only, "wait_for": self._wait_for, "poll": self._poll, "sleep": self._sleep}
         for step in saga.steps:
             self._steps[step.name] = forms.get(step.form, self._call)(step)
-        if saga.output:
-            self.built.output(Receipt)(ticket=self._steps[saga.output].response.ticket)
+        if output:
+            ticket = self.built.id if is_child else self._steps[saga.output].response.ticket
+            self.built.output(Receipt)(ticket=ticket)
+        if handler := saga.handler:
+            chosen = given(timeout=seconds(handler.timeout_s), retry=RETRIES[handler.retry])
+            self.built.on_dead_letter(options.handler_of(saga), **chosen, participant=options.participant_of(handler))
 
     def _call(self, step):
-        action, chosen = options.action_of(step), options.action_options(step) | self._flow(step) | self._route(step)
-        chosen |= self._side_arguments(step)
+        chosen = self._flow(step) | self._side_arguments(step)
+        if not step.child or (step.form == "step" and not step.undo_child):
+            chosen |= options.action_options(step) | self._route(step)
         if step.items is None:
-            added = getattr(self.built, step.form)(step.name, action(self._work(step)), **chosen)
+            added = getattr(self.built, step.form)(step.name, self._action(step), **chosen)
         else:
             source = self._steps[step.items_from].response.lines if step.items_from else None
             added = self.built.for_each(
                 step.name,
                 getattr(self.built.input.lists, _list_name(self._saga, step)) if source is None else source,
-                lambda item: action(self._work(step, item)),
-                concurrency=step.concurrency,
+                lambda item: self._action(step, item),
+                concurrency=None if step.child and step.concurrency == 8 else step.concurrency,
                 kind="compensatable" if step.form == "step" else step.form,
                 **chosen,
             )
         self._add_side_calls(step, added)
         return added
 
+    def _action(self, step, item=""):
+        if step.child:
+            note = self._steps[step.reads].response.ticket if step.reads else step.name if step.items is None else item
+            return self._child_call(step.child, note, detached=step.detached)
+        if sleep := next((each for each in self._saga.steps if (each.form, each.reads) == ("sleep", step.name)), None):
+            return methods_of(step).schedule(Timing(TOO_LONG if sleep.behavior else seconds(sleep.wait_s)))
+        return options.action_of(step)(self._work(step, item))
+
+    def _child_call(self, child, note, *, detached=False):
+        """The child's steps that read the input record `note`."""
+        built, order = build(replace(child, tenant=self._saga.tenant), is_child=True)
+        fields = vars(order) | {"note": note}
+        if detached:
+            return built.detached(Order(**fields))
+        return built.bind(Order)(**fields) if child.policy else built(Order(**fields))  # both forms
+
     def _side_arguments(self, step):
         """Return the compensation and the lookup, unless they need an option of the step's own methods."""
         chosen = options.compensation_options(step) if step.form == "step" else {}
-        if step.form == "step" and step.undo == "filled" and is_protobuf(step):
+        if step.undo_child:
+            chosen = {"compensation": lambda receipt: self._child_call(step.undo_child, receipt.ticket)}
+        elif step.form == "step" and step.child:
+            chosen["compensation"] = lambda receipt: options.undo_call(step, self._script(step), self.built, receipt)
+        elif step.form == "step" and step.undo == "filled" and is_protobuf(step):
             is_plain = not (step.window_s or step.declares_guarantee or step.codes == "undo")
             chosen |= given(compensation=is_plain and methods_of(step).refund)
         is_plain = not (step.timeout_s or step.lookup_retry or step.declares_guarantee)
@@ -127,6 +157,8 @@ class Builder:
             )
 
     def _undo_only(self, step):
+        if step.undo_child:
+            return self.built.undo_only(step.name, self._child_call(step.undo_child, step.name), **self._flow(step))
         release, undo = methods_of(step).release, Undo(self._script(step), action_key=self.built.action_key)
         call = release(undo) if is_protobuf(step) else release.method.with_request(undo)
         chosen = self._undo_options(step) | self._flow(step) | self._route(step)
@@ -141,7 +173,11 @@ class Builder:
         return self.built.wait_for(step.name, Decision, timeout=seconds(step.wait_s), **chosen)
 
     def _sleep(self, step):
-        return self.built.sleep(step.name, seconds(step.wait_s), **self._flow(step))
+        if not step.reads:
+            return self.built.sleep(step.name, seconds(step.wait_s), **self._flow(step))
+        source = self.built.input if step.reads == "input" else self._steps[step.reads].response
+        time = {"until": source.due} if step.until else {"duration": source.delay}
+        return self.built.sleep(step.name, **time, **self._flow(step))
 
     def _poll(self, step):
         chosen = options.action_options(step)
@@ -210,14 +246,20 @@ def _list_name(saga, step):
 
 
 @lru_cache(maxsize=512)
-def build(saga):
+def build(saga, *, is_child=False):
     """Return the `amends.Saga` and its input."""
     lists = {_list_name(saga, step): list(step.names) for step in saga.steps if step.items is not None}
-    return Builder(saga).built, Order(Lists(**lists))
+    delays = [seconds(step.wait_s) for step in saga.steps if (step.form, step.reads) == ("sleep", "input")]
+    return Builder(saga, is_child=is_child).built, Order(Lists(**lists), delay=next(iter(delays), timedelta()))
+
+
+def _build_for(evidence):
+    definition, order = build(evidence.saga)
+    return definition, replace(order, due=evidence.started_at + order.delay) if evidence.started_at else order
 
 
 async def start(client, evidence, *, by_name=False):
-    definition, order = build(evidence.saga)
+    definition, order = _build_for(evidence)
     chosen = {"saga_id": evidence.saga_id, **options.start_options(evidence.saga)}
     if by_name:
         return await client.start(definition.name, order, output=definition.output_class, **chosen)
@@ -253,7 +295,7 @@ async def record_outcome(host, evidence):
 
 async def _outcome(client, evidence):
     saga, timeout = evidence.saga, given(timeout=seconds(evidence.saga.wait_timeout_s))
-    (definition, order), wait = build(saga), given(wait_timeout=timeout.get("timeout"))
+    (definition, order), wait = _build_for(evidence), given(wait_timeout=timeout.get("timeout"))
     if saga.waits_by == "run":
         return await client.run(definition, order, saga_id=evidence.saga_id, **options.start_options(saga), **wait)
     handle = await start(client, evidence)
@@ -281,7 +323,7 @@ async def send_signals(client, evidence, *, at_once=False):
 
 async def _signal(client, evidence, step, delay_s):
     decision = Decision(f"{evidence.saga_id}/{step.name}#1", approved=step.behavior != "decline")
-    handle = client.handle(build(evidence.saga)[0], evidence.saga_id)
+    handle = client.handle(build(evidence.saga, is_child="~" in evidence.saga_id)[0], evidence.saga_id)
     await asyncio.sleep(delay_s)
     if step.answer:
         for answers in ({}, ANSWERS):

@@ -3,6 +3,7 @@
 import random
 from dataclasses import replace
 
+from tests.support.generated.draw_families import Families
 from tests.support.generated.scenario import (
     ANSWERS,
     NEVER,
@@ -48,11 +49,19 @@ CROWD_EVERY = 25
 """One seed in this many starts enough sagas to reach the participant quotas."""
 LOST_WRITES_EVERY = 20
 """One seed in this many restores a backup that lacks the last writes."""
+CHILDREN_EVERY = 5
+"""In one seed of this many, a parent replaces the first two sagas."""
 
 
 def draw_scenario(seed):
     dice = Dice(seed)
-    return replace(_draw_sagas_and_faults(dice, seed), declares=dice.chance(0.5))
+    scenario = replace(_draw_sagas_and_faults(dice, seed), declares=dice.chance(0.5))
+    if any(incident.lost_s for incident in scenario.incidents):
+        return scenario
+    families, sagas = Families(dice), scenario.sagas
+    if seed % CHILDREN_EVERY == 3 and sagas[0].copies == 1:
+        sagas = (families.parent("s0"), *sagas[2:])
+    return replace(scenario, sagas=tuple(map(families.with_extras, sagas)))
 
 
 def _draw_sagas_and_faults(dice, seed):
@@ -211,10 +220,10 @@ class Dice(random.Random):
         operator = self.choice(("retry", "retry", "force", "resolve", "by_hand"))
         return Saga(name, (undone, Step("b", behavior="reject"), notice), operator=operator)
 
-    def saga(self, name, size=4, troubles=(0, 0.5, 1, 1, 2)):
+    def saga(self, name, size=4, troubles=(0, 0.5, 1, 1, 2), *, is_declared=False):
         self.trouble = self.choice(troubles)
         self.theme = self.maybe(0.6 * bool(self.trouble), THEMES)
-        is_driven = self.theme == "effects" or self.chance(0.4)
+        is_driven = not is_declared and (self.theme == "effects" or self.chance(0.4))
         steps = self._driven_steps(size) if is_driven else self._declared_steps(size)
         kinds = ("abort", "abort", "abort", "terminate", "run_now", "hold", "run_now" if is_driven else "start")
         commands = [Command(self.choice(kinds), self.moment(), self.choice((1, 20))) for _ in range(2)]

@@ -74,6 +74,7 @@ class Program:
         saga, saga_id = self._saga, self._evidence.saga_id
         chosen = options.saga_options(saga, "saga_timeout") | options.start_options(saga) | given(name=saga.name)
         chosen |= given(idle_timeout=seconds(saga.idle_timeout_s), wait_timeout=seconds(saga.wait_timeout_s))
+        chosen |= given(on_dead_letter=saga.handler and options.handler_of(saga))
         if self._run.attach:
             return client.attach(
                 saga_id, create=self._run.attach == "create", **{"saga_timeout": seconds(3_600)} | chosen

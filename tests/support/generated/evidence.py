@@ -2,9 +2,10 @@
 
 from collections import Counter
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import NamedTuple
 
-from tests.support.generated.scenario import Saga
+from tests.support.generated.scenario import Saga, call_of
 
 
 class Row(NamedTuple):
@@ -13,6 +14,7 @@ class Row(NamedTuple):
     Attributes:
         kind: "do" and "undo" change the business data. "seen" is a request that arrived, or an effect's block that
             began. "void" blocks a key at the provider. "wrong" is a request with a wrong key or header.
+            "notice" is what a dead letter handler was told.
         ticket: The id of the effect. Each execution gets a new one.
         detail: The values that the request copied from elsewhere, or `BY_HAND`.
     """
@@ -55,7 +57,10 @@ class Letter(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """The last reply of `GetSaga`, without its intents. `failure_s` counts from the saga's start."""
+    """The last reply of `GetSaga`, without its intents. `failure_s` counts from the saga's start.
+
+    `failed_at_s` is the same moment on the participants' clock.
+    """
 
     state: str
     unproven: bool
@@ -65,6 +70,7 @@ class Summary(NamedTuple):
     letters: tuple[Letter, ...]
     failure_s: float = 0
     purged: bool = False
+    failed_at_s: float = 0
 
 
 class Pause(NamedTuple):
@@ -95,6 +101,10 @@ class Evidence:
         errors: (class name, message) for each exception that reached a client, other than a saga's outcome.
         accepted: The acknowledged commands: "abort", "terminate", "force", "signal:STEP", "resolve:STEP" and
             "waive:STEP".
+        started_s: When the client began. A sleep until a time from the input counts from then.
+        started_at: The same moment as a date.
+        letters: Each dead letter that any reply showed, by its id.
+        relatives: The evidence of each child and each handler's saga that exists, by its label.
     """
 
     saga_id: str
@@ -113,9 +123,28 @@ class Evidence:
     registered: set[str] = field(default_factory=set)
     errors: list[tuple[str, str]] = field(default_factory=list)
     accepted: set[str] = field(default_factory=set)
+    started_s: float = 0
+    started_at: datetime | None = None
+    letters: dict[str, Letter] = field(default_factory=dict)
+    relatives: dict[str, "Evidence"] = field(default_factory=dict)
+
+    @property
+    def committed(self):
+        return self.summary is not None and self.summary.state == "COMMITTED"
+
+    def started_by(self, name, role):
+        """Return the relatives that one call started. See `call_of`."""
+        return [each for label, each in self.relatives.items() if call_of(label) == (name, role)]
+
+    def family(self):
+        """Yield this evidence, and that of every saga below it."""
+        yield self
+        for relative in self.relatives.values():
+            yield from relative.family()
 
     def __str__(self):
-        return " ".join(f"{name}={value}" for name, value in vars(self).items() if value and name != "saga")
+        shown = [f"{name}={value}" for name, value in vars(self).items() if value and name not in ("saga", "relatives")]
+        return "\n".join((" ".join(shown), *map(str, self.relatives.values())))
 
 
 def count_outcomes(evidences):
@@ -124,4 +153,6 @@ def count_outcomes(evidences):
         counts.update(
             {summary.state.lower(): 1, "unproven": int(summary.unproven), "dead_letters": len(summary.letters)}
         )
+    roles = [call_of(label)[1] for first in evidences for each in first.family() for label in each.relatives]
+    counts.update(children=len(roles) - roles.count("notice"), notices=roles.count("notice"))
     return counts

@@ -5,7 +5,7 @@ from datetime import timedelta
 from grpc import StatusCode
 
 from amends import Codes, CompensationFailurePolicy, Guarantee, OnUnknown, Retry
-from tests.support.generated.participants import TENANT_HEADER, Query, Script, Undo
+from tests.support.generated.participants import TENANT_HEADER, Page, Query, Script, Undo
 from tests.support.generated.scenario import EXACT_GUARDS, LONGEST_DELAY_S
 from tests.support.generated.services import methods_of
 
@@ -108,6 +108,12 @@ def undo_call(step, script, references, response, **fields):
         key, cause = references.action_key_uuid, references.failure.reason
         return release(script=script, ticket="", action_key=key, cause=cause, **fields)
     return release(script=script, ticket=response.ticket, **fields)
+
+
+def handler_of(saga):
+    """Return the function that describes the call of the saga's dead letter handler."""
+    page, script = methods_of(saga.handler).page, script_of(saga, saga.handler)
+    return lambda told: page(Page(script, told.dead_letter_id, told.saga_id, told.step, told.direction, told.reason))
 
 
 def lookup_call(step, script, references):

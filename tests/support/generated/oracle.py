@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from tests.support.generated.causes import Causes
 from tests.support.generated.evidence import BY_HAND, live_tickets
-from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors
+from tests.support.generated.relatives import Relatives
+from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors, call_of
 
 READ_FORMS = ("read_only", "wait_for", "poll", "sleep")
 UNDOABLE_FORMS = ("step", "effect", "undo_only")
@@ -33,21 +34,55 @@ def judge(scenario, evidences, rows):
     for row in rows:
         by_saga[row.saga_id].append(row)
     found = []
+
+    def visit(evidence, *, may_be_aborted=False):
+        """Judge a saga after its relatives, and return its oracle."""
+        below = {
+            relative.saga_id: visit(relative, may_be_aborted=_may_abort(evidence, label))
+            for label, relative in evidence.relatives.items()
+        }
+        is_paused, is_relative = evidence.pause is not None, "~" in evidence.saga_id
+        causes = Causes(evidence.saga, scenario, is_paused=is_paused, is_relative=is_relative)
+        rows = by_saga.pop(evidence.saga_id, [])
+        oracle = Oracle(evidence, rows, causes, Relatives(evidence, below, causes), may_be_aborted=may_be_aborted)
+        if evidence.finished or not is_relative:
+            found.extend(Violation(rule, evidence.saga_id, message) for rule, message in oracle.check())
+        return oracle
+
     for evidence in evidences:
-        causes = Causes(evidence.saga, scenario, is_paused=evidence.pause is not None)
-        oracle = Oracle(evidence, by_saga.pop(evidence.saga_id, []), causes)
-        found += [Violation(rule, evidence.saga_id, message) for rule, message in oracle.check()]
+        visit(evidence)
     return found + [Violation("unknown-saga", saga_id, "nobody started it, but it made calls") for saga_id in by_saga]
 
 
-class Oracle:
-    """Each check yields (rule, message) pairs."""
+def _may_abort(parent, label):
+    """A parent aborts only the actions that it waits for, and only if it rolls back."""
+    name, role = call_of(label)
+    if role != "action" or parent.committed:
+        return False
+    return not parent.saga.step(name).detached and parent.saga.step(name).form != "on_compensated"
 
-    def __init__(self, evidence, rows, causes):
+
+class Oracle:
+    """Each check yields (rule, message) pairs. The rules for steps also cover children, whose ends count as rows."""
+
+    def __init__(self, evidence, rows, causes, relatives, *, may_be_aborted):
         self._evidence, self._saga, self._summary, self._causes = evidence, evidence.saga, evidence.summary, causes
         self._all_rows, self._rows = rows, defaultdict(list)
-        for row in rows:
+        self._relatives, self._may_be_aborted = relatives, may_be_aborted
+        for row in (*rows, *relatives.as_rows(rows)):
             self._rows[row.step].append(row)
+
+    def calls(self):
+        """Return the rows of the saga and of all its children."""
+        return self._all_rows + [row for rows in self._rows.values() for row in rows if row.kind.endswith("began")]
+
+    def last_change_s(self):
+        """Return the time of the last change that had to precede the saga's end."""
+        if self._summary is None or any(letter.reason == "TERMINATED" for letter in self._evidence.letters.values()):
+            return -math.inf
+        steps = [step for step in self._saga.steps if step.form != "on_compensated"]
+        names = [name for step in steps for name in step.names if not self._is_unordered(step, name)]
+        return max((row.time_s for name in names for row in self._changes(name)), default=-math.inf)
 
     def check(self):
         if errors := list(self._check_errors()):
@@ -64,7 +99,7 @@ class Oracle:
                 found += [*self._check_timing(step, name), *self._check_order(step, name)]
                 found += [*self._check_attempts(step, name), *self._check_deferred_undo(step, name)]
             found += [*self._check_flow(step), *self._check_timer(step)]
-        found += [*self._check_restore(), *self._check_retention()]
+        found += [*self._check_restore(), *self._check_retention(), *self._relatives.check(self._rows)]
         return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_rerun()]
 
     @property
@@ -73,6 +108,14 @@ class Oracle:
 
     def _of(self, name, kind):
         return [row for row in self._rows[name] if row.kind == kind]
+
+    def _changes(self, name):
+        return [row for row in self._rows[name] if row.kind in ("do", "undo", "rolled back")]
+
+    def _start_of(self, name, kind):
+        """Return the rows from which a "do" or an "undo" counts as begun. A child begins with its first call."""
+        step = self._saga.step(name)
+        return self._of(name, f"{kind} began" if (step.child if kind == "do" else step.undo_child) else kind)
 
     def _was(self, command, name):
         """Whether the operator or a client sent this command for a step, an item or the item's step."""
@@ -150,20 +193,29 @@ class Oracle:
         earlier = [(each, name) for each in self._dependencies(step) for name in each.names]
         settled = [name for each, name in earlier if not (self._is_unordered(each, name) or self._was("resolve", name))]
         began_s = max([self._saga.start_s, *(row.time_s for name in settled for row in self._of(name, "do")[:1])])
+        if step.reads not in ("", "input"):
+            began_s = max([began_s, *(row.time_s for row in self._of(step.reads, "seen")[:1])])
+        elif step.until:
+            began_s = self._evidence.started_s
         later = [name for each in self._saga.steps if step in self._dependencies(each) for name in each.names]
-        events = [*self._evidence.outcomes, *(row for name in later for row in self._rows[name])]
+        events = [*self._evidence.outcomes, *(row for name in later for row in self._calls_of(name))]
         took_s = min((each.time_s for each in events), default=math.inf) - began_s
         if took_s < step.wait_s - 0.001 and not self._causes.can_shorten_timers:
             yield "woke-early", f"step {step.name} took {took_s:.3f} s instead of {step.wait_s} s"
 
+    def _calls_of(self, name):
+        return [
+            row for row in self._rows[name] if row.kind not in ("do", "undo", "rolled back") or row in self._all_rows
+        ]
+
     def _check_effects(self, step, name):
         """S3 and S4: each due effect exists exactly once, no other remains, and nothing is undone that was not done."""
-        if step.form in READ_FORMS:
+        if step.form in READ_FORMS and not (step.child and self._committed):
             return
         done, undone, live = self._of(name, "do"), self._of(name, "undo"), live_tickets(self._rows[name])
         state, counts = self._summary.state, f"step {name} was done {len(done)} and undone {len(undone)} times"
         outlives_key = (step.window_s and "force" in self._evidence.accepted) or self._causes.can_misjudge_window(step)
-        may_repeat = step.guard in UNGUARDED or step.form == "effect" or outlives_key
+        may_repeat = (step.guard in UNGUARDED and not step.child) or step.form == "effect" or outlives_key
         is_excused = self._is_excused(step)
         by_hand = sum(row.detail == BY_HAND for row in undone) if step.form == "effect" else 0
         if len(done) - by_hand > 1 and not (is_excused and may_repeat):
@@ -177,21 +229,21 @@ class Oracle:
         due = self._is_due(step, name) if self._committed or step.form == "on_compensated" else False
         if due and not live:
             yield "missing-effect", f"the saga is {state}, but {counts}"
-        if due is False and live and not (is_excused and step.form in UNDOABLE_FORMS and _may_run(step)):
+        may_be_late = is_excused and step.form in UNDOABLE_FORMS and _may_run(step) and not step.child
+        if due is False and live and not may_be_late:
             yield "effect-left", f"the saga is {state}, but {counts}"
 
     def _check_timing(self, step, name):
         """S11 and L2: effects precede the news of the outcome, and wait only for what they must."""
         if self._is_unordered(step, name) or self._summary.letters or step.form == "on_compensated":
             return
-        changes = self._of(name, "do") + self._of(name, "undo")
-        if any(row.time_s > told.time_s for row in changes for told in self._evidence.outcomes):
+        if any(row.time_s > told.time_s for row in self._changes(name) for told in self._evidence.outcomes):
             yield "told-too-early", f"step {name} changed after a client was told {self._summary.state}"
         latest_s = self._saga.start_s + self._summary.failure_s + self._causes.longest_undo_wait_s(step)
         if late := [row for row in self._of(name, "undo") if row.time_s > latest_s]:
             yield "undo-held-up", f"step {name} was undone at {late[0].time_s:.0f} s instead of {latest_s:.0f} s"
         for other in step.names[: step.names.index(name)] if step.concurrency == 1 else ():
-            if _precedes(self._of(name, "do"), self._of(other, "do")) and not self._is_unordered(step, other):
+            if _precedes(self._start_of(name, "do"), self._of(other, "do")) and not self._is_unordered(step, other):
                 yield "out-of-order", f"item {name} ran before {other}"
 
     def _check_order(self, step, name):
@@ -202,9 +254,10 @@ class Oracle:
         keeps_order = self._saga.policy == "HALT" or not (reasons or self._causes.can_stall_undo(step))
         for earlier in self._dependencies(step):
             for other in (each for each in earlier.names if not self._is_unordered(earlier, each)):
-                if _precedes(self._of(name, "do"), self._of(other, "do")):
+                if _precedes(self._start_of(name, "do"), self._of(other, "do")):
                     yield "out-of-order", f"step {name} ran before {other}"
-                if keeps_order and _precedes(self._of(other, "undo"), self._of(name, "undo")):
+                waits_for = self._of(name, "rolled back") + (self._of(name, "undo")[:1] if keeps_order else [])
+                if any(_precedes(self._start_of(other, "undo"), [row]) for row in waits_for):
                     yield "out-of-order", f"step {other} was undone before {name}"
 
     def _is_unordered(self, step, name):
@@ -272,11 +325,17 @@ class Oracle:
 
     def _are_tickets_of(self, step, text, *, complete):
         tickets = text.split(",") if text else []
-        names = [ticket.removeprefix(f"{self._evidence.saga_id}/").partition("#")[0] for ticket in tickets]
+        names = [self._step_of(ticket) for ticket in tickets]
         if complete and names != [name for name in step.names if self._is_due(step, name)]:
             return False
         real = {row.ticket for name in step.names for row in self._of(name, "do")}
         return set(names) <= set(step.names) and (step.form in READ_FORMS or set(tickets) <= real)
+
+    def _step_of(self, ticket):
+        """A child's ticket is its id."""
+        if ticket.startswith(prefix := f"{self._evidence.saga_id}~"):
+            return call_of(ticket.removeprefix(prefix))[0]
+        return ticket.removeprefix(f"{self._evidence.saga_id}/").partition("#")[0]
 
     def _check_replies(self):
         """S8, S10 and S11: nothing that a client was told turns out to be false."""
@@ -370,10 +429,11 @@ class Oracle:
         abandons = any(step.caller == "abandons" for step in saga.steps)
         drops_steps = any(run.resume == "rerun" and (abandons or run.skips != run.keeps) for run in saga.runs)
         impatient = any(run.impatient for run in saga.runs)
+        is_aborted = "abort" in evidence.accepted or self._may_be_aborted
         has_cause = {
-            "ABORTED": "abort" in evidence.accepted or gave_up or effect_fails or drops_steps,
+            "ABORTED": is_aborted or gave_up or effect_fails or drops_steps,
             "TERMINATED": "terminate" in evidence.accepted,
-            "TIMED_OUT": causes.can_time_out() or any(letter.step for letter in summary.letters),
+            "TIMED_OUT": self._can_time_out(),
             "IDLE_TIMEOUT": causes.can_go_idle() or (any(run.attach for run in saga.runs) and (gave_up or impatient)),
         }.get(summary.failure_reason)
         if summary.failure_step:
@@ -381,8 +441,16 @@ class Oracle:
         if not has_cause:
             yield "healthy-rolled-back", f"the failure is {summary.failure_reason} at step {summary.failure_step!r}"
 
+    def _can_time_out(self):
+        needed_operator = any(letter.step for letter in self._summary.letters) or self._relatives.needed_operator
+        return self._causes.can_time_out() or needed_operator
+
     def _can_roll_back(self, step):
         reason = self._summary.failure_reason
+        if step.child:
+            return not step.best_effort  # `Relatives` checks the cause
+        if step.form == "sleep":
+            return reason == "SLEEP_TOO_LONG" and bool(step.reads) and (step.behavior or self._can_time_out())
         if reason == "ABORTED_BY_STEP":
             return step.behavior == "abort"
         if reason == "SIGNAL_TIMED_OUT" and self._was("signal", step.name):
@@ -403,11 +471,13 @@ class Oracle:
             if letter.reason == "TERMINATED":
                 has_cause = "terminate" in self._evidence.accepted
             elif letter.reason == "TIMED_OUT":
-                has_cause = causes.can_time_out() or any(each.step for each in letters)
+                has_cause = self._can_time_out()
             elif letter.reason == "OUTCOME_UNKNOWN" and step is None:
                 has_cause = self._saga.runs and self._evidence.pause and causes.can_miss_client()
             elif letter.reason == "ABORT_TOO_LATE":
                 has_cause = step.behavior == "abort"
+            elif step and (step.child if letter.direction == "action" else step.undo_child):
+                has_cause = self._relatives.was_refused(letter) or self._reads_waived_step(step)
             else:
                 has_cause = step is not None and (causes.can_park(step) or self._reads_waived_step(step))
             if not has_cause:
@@ -425,6 +495,7 @@ class Oracle:
         causes = self._causes
         weak = [s for s in steps if not causes.is_exact(s) or s.form == "effect" or s.window_s or s.settle_delay_s]
         is_assumed = any(self._may_leave_unclaimed(number) for number in self._evidence.committers)
+        is_assumed = is_assumed or self._relatives.is_any_unproven
         if self._summary.unproven and not (is_assumed or self._evidence.pause or any(map(causes.can_be_unknown, weak))):
             yield "unproven-without-cause", "every call had a definite outcome or a barrier"
 

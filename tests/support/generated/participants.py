@@ -4,9 +4,10 @@ Like ordinary services, they trust the coordinator and the barrier. A compensati
 that the barrier lets in, refunds without checking that there was a debit. A wrong decision therefore leaves wrong data.
 """
 
+import re
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from inspect import Parameter, Signature
 from types import SimpleNamespace
@@ -19,7 +20,7 @@ from sqlalchemy.orm import sessionmaker
 from amends import Guarantee, Rejected, Service, TryLater, WiringFault, barrier, current_step
 from amends.http import send
 from tests.support.generated.evidence import Row, live_tickets
-from tests.support.generated.scenario import EXACT_GUARDS, UNGUARDED
+from tests.support.generated.scenario import EXACT_GUARDS, HANDLER_GUARDS, UNGUARDED
 
 TENANT_HEADER = "x-tenant"
 _REFUSING_API = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(402)))
@@ -40,9 +41,10 @@ class Script:
     polls: int = 1
     tenant: str = ""
 
-    def behavior_at(self, attempt):
-        applies = {"all": True, "first": attempt == 1, "retries": attempt > 1}[self.attempts]
-        return self.behavior if applies else ""
+    def behavior_at(self, attempt, saga_id=""):
+        is_first_child = not re.search(r"~[^~]*-\d+$", saga_id)
+        applies = {"all": True, "first": attempt == 1, "retries": attempt > 1, "first_child": is_first_child}
+        return self.behavior if applies[self.attempts] else ""
 
 
 @dataclass
@@ -85,17 +87,38 @@ class Query:
     action_key: str = ""
 
 
+@dataclass
+class Page:
+    """The request of a dead letter handler."""
+
+    script: Script
+    dead_letter_id: str
+    saga_id: str
+    step: str
+    direction: str
+    reason: str
+
+
+@dataclass
+class Timing:
+    """The time for a sleep. The participant turns `delay` into `due`."""
+
+    delay: timedelta
+    due: datetime | None = None
+
+
 class Database:
     """One participant's SQLite database, in memory if it has no path.
 
     Attributes:
         upgraded: Whether the "upgraded" service uses the barrier yet.
         second_instance: The (key, attempt) of each call that a rollout's second instance gets.
+        epoch_s: The Unix time at which `now` was 0.
     """
 
     def __init__(self, participant, now, path=None):
         self.participant, self.now, self.upgraded = participant, now, False
-        self.second_instance = set()
+        self.second_instance, self.epoch_s = set(), 0
         if path is None:
             self.engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
         else:
@@ -116,6 +139,15 @@ class Database:
     def rows(self):
         with self.engine.connect() as connection:
             return [Row(*row) for row in connection.exec_driver_sql("SELECT * FROM row ORDER BY rowid")]
+
+    def ids_below(self, saga_id):
+        """Return the ids of the saga's descendants and handlers that made a call."""
+        with self.engine.connect() as connection:
+            select = "SELECT DISTINCT saga_id FROM row WHERE saga_id BETWEEN ? AND ?"
+            return connection.exec_driver_sql(select, (f"{saga_id}~", f"{saga_id}~~")).scalars().all()
+
+    def date_of(self, time_s):
+        return datetime.fromtimestamp(self.epoch_s + time_s, UTC)
 
     @contextmanager
     def transaction(self):
@@ -168,7 +200,7 @@ class Handlers:
 
     def do(self, work):
         call = self._arrive(work.script, work.value if work.reads in ("id", "key", "key_uuid") else "", work.item)
-        behavior = work.script.behavior_at(call.attempt)
+        behavior = work.script.behavior_at(call.attempt, call.saga_id)
         with self._guarded() as (connection, _):
             with self._account(connection) as account:
                 receipt = self._apply(account, work, behavior)
@@ -222,13 +254,23 @@ class Handlers:
 
     def read(self, work):
         call, script = self._arrive(work.script), work.script
-        behavior = script.behavior_at(call.attempt)
+        behavior = script.behavior_at(call.attempt, call.saga_id)
         with self._guarded() if self._guard == "barrier" else nullcontext():
             _refuse(behavior)
             if behavior == "fail":
                 raise RuntimeError("the query failed")
             ticket, done = f"{call.saga_id}/{call.step}#1", call.attempt >= script.polls
             return Receipt(ticket, declined=behavior == "decline", done=done, lines=work.values)
+
+    def page(self, page):
+        with self._account() as account:
+            account.add("notice", page.dead_letter_id, f"{page.saga_id} {page.step} {page.direction} {page.reason}")
+        self.do(Work(page.script))
+
+    def schedule(self, timing):
+        with self._account() as account:
+            account.add("seen", detail=f"action {current_step().attempt}")
+        return Timing(timing.delay, self._database.date_of(self._database.now()) + timing.delay)
 
     def _complain(self, problem):
         with self._account() as account:
@@ -366,6 +408,9 @@ def service_of(database, guard, *, declares=False):
         find=service.step(function("find", handlers.find, Query, returns=Receipt)),
         read=service.step(function("read", handlers.read, Work, returns=Receipt), concurrency=2, rate=500),
     )
+    if guard in HANDLER_GUARDS:  # only these, because every method takes time to register
+        steps.page = service.step(function("page", handlers.page, Page, returns=None))
+        steps.schedule = service.step(function("schedule", handlers.schedule, Timing, returns=Timing))
     for step in (steps.do, steps.do_findable):
         step.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))
     steps.do_findable.lookup(function("look_up", handlers.look_up, Work, returns=Receipt | None))

@@ -3,7 +3,8 @@
 Every default is the simplest choice, so the shrinker simplifies a scenario by resetting fields and removing items.
 """
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
 from itertools import takewhile
 
 PARTICIPANTS = {
@@ -25,6 +26,8 @@ STATIC = "legacy"
 """This participant is static, and has only protobuf services."""
 PROTOBUF_GUARDS = ("barrier", "key", "naive")
 EXACT_GUARDS = ("barrier", "provider", "rolling")
+HANDLER_GUARDS = ("barrier", "key", "rolling")
+"""These services have a dead letter handler. They declare their guarantee, because a handler's step cannot."""
 UNGUARDED = ("none", "naive")
 ANSWERS = {"count": 0, "flag": False, "text": "", "lines": []}
 """The answers of a `wait_for_first`, with values that Python finds false."""
@@ -33,6 +36,8 @@ LONGEST_DELAY_S = 12
 """The network delivers every request within this time, or never."""
 NEVER = 1_000
 """A count of attempts or polls that no run reaches."""
+HANDLER = "on_dead_letter"
+"""The name of a dead letter handler's step."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +61,8 @@ class Step:
         after: The dependencies of a declared step. None means all earlier steps.
         when: "express", "standard", "gold", "not_gold", "ran:STEP", "timed_out:STEP" or "answer:STEP:ANSWER". The input
             is express and gold.
-        reads: What the request refers to: "id", "key", "key_uuid", "input", or the name of a step.
+        reads: What the request refers to: "id", "key", "key_uuid", "input", or the name of a step. A sleep
+            takes its time from there.
         items: The length of the list, which makes the step a `for_each`.
         items_from: The read-only step that returns the list. Default: the input has it.
         undo: The function's "declared" compensation, or an explicit one that works "by_key", names the response's
@@ -67,11 +73,13 @@ class Step:
         declares_guarantee: The step repeats the guarantee even if its service declares it.
         checks_response: The step has a `rejected_if` even if its participant never declines.
         behavior: The action does "reject", "decline" in its response, ask to "try_later", "fail" after its work, or
-            "abort" the saga. An effect can also "hang".
+            "abort" the saga. An effect can also "hang". A sleep with "reject" reads a time beyond any timeout.
         attempts: Which attempts show `behavior`: "all", the "first" or the "retries". For an effect these are runs.
+            With "first_child" all do, except in a child that an operator's retry started.
         undo_behavior: Like `behavior`, for the compensation's attempts up to `undo_attempts`.
         conflicts: A key-only participant answers a repeated key with ALREADY_EXISTS.
-        wait_s: The timeout of a `wait_for` or `poll`, or the duration of a `sleep`.
+        wait_s: The timeout of a `wait_for` or `poll`, or the duration of a `sleep`. A time from data may be negative.
+        until: A sleep reads its end instead of its length.
         answer: One of `ANSWERS`, which the client sends. It makes a `wait_for` a `wait_for_first`.
         continues: The wait continues on its timeout.
         signal_s: When the client sends the signal, or None for never.
@@ -79,6 +87,9 @@ class Step:
         parallel: The client runs this step concurrently with the previous one.
         caller: The client asks "twice" from two tasks. Or it cancels its call, and then "repeats" or "abandons" it.
         optional: The client continues if the step is rejected.
+        child: The saga that is the action. The step's participant and faults then concern only the compensation.
+        detached: The step only starts `child`.
+        undo_child: The saga that is the compensation.
     """
 
     name: str
@@ -122,6 +133,10 @@ class Step:
     optional: bool = False
     protobuf: bool = False
     faults: tuple[CallFault, ...] = ()
+    until: bool = False
+    child: "Saga | None" = None
+    detached: bool = False
+    undo_child: "Saga | None" = None
 
     @property
     def is_timer(self):
@@ -190,6 +205,7 @@ class Saga:
         operator: What the operator does first with a dead letter: "retry", "force" a retry, "resolve" it, or do the
             work "by_hand".
         blocking: The client is a `SyncSagaClient`. Its thread needs real time.
+        handler: The `on_dead_letter` step.
     """
 
     name: str
@@ -207,10 +223,45 @@ class Saga:
     tenant: str = ""
     operator: str = "retry"
     blocking: bool = False
+    handler: Step | None = None
 
     def step(self, name):
         """Return the step with this name, or the step that has this item."""
         return next(step for step in self.steps if step.name == name.partition(".")[0])
+
+    @property
+    def labels(self):
+        """The label of each call's first child. A child's id is its parent's id, "~" and its label."""
+        actions = [name for step in self.steps if step.child for name in step.names]
+        return actions + [f"{name}-undo" for step in self.steps if step.undo_child for name in step.names]
+
+    @property
+    def has_relatives(self):
+        return bool(self.handler) or any(step.child or step.undo_child for step in self.steps)
+
+    def relative(self, label):
+        """Return the child, or the saga that calls the handler. Return None if this saga cannot start the label."""
+        name, role = call_of(label)
+        if role == "notice":
+            return self.handler and Saga(self.name, (self.handler,), tenant=self.tenant, operator=self.operator)
+        step = next((step for step in self.steps if name in step.names), None)
+        child = step and (step.child if role == "action" else step.undo_child)
+        return child and replace(child, tenant=self.tenant)
+
+    def all_steps(self):
+        """Yield the steps of the saga, its handler and its descendants."""
+        for step in filter(None, (*self.steps, self.handler)):
+            yield step
+            for child in filter(None, (step.child, step.undo_child)):
+                yield from child.all_steps()
+
+
+def call_of(label):
+    """Return the step or item that starts a label, and its role: "action", "compensation" or "notice"."""
+    if re.fullmatch(r"dead-letter-\d+", label):
+        return "", "notice"
+    name, undo = re.fullmatch(r"(.*?)(-undo)?(?:-\d+)?", label).groups()
+    return name, "compensation" if undo else "action"
 
 
 @dataclass(frozen=True)

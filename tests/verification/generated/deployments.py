@@ -25,6 +25,7 @@ class Deployment(Rehearsal):
         self._services, self._registry = services, RegistryServiceStub(self.channel)
         self._starts_held, self._clock_lead_us = False, 0
         now = self._clock.now
+        self.epoch_s = now() / 1e6 - self._loop.time()
         self._clock.now = lambda: now() + self._clock_lead_us
 
     def held_starts(self):

@@ -133,7 +133,13 @@ class Network(NoFault):
         return {each.kind for each in self._scenario.incidents if each.at_count == self._counts[event]}
 
     def _fault_of(self, site):
-        step = self._sagas[site.saga_id.partition("-")[0]].step(site.step)
+        first, *labels = site.saga_id.split("~")
+        saga = self._sagas[first.partition("-")[0]]
+        for label in labels:
+            saga = saga and saga.relative(label)
+        if saga is None:  # the oracle reports this call
+            return ""
+        step = saga.step(site.step)
         faults = (each for each in step.faults if each.direction == site.direction and site.attempt <= each.count)
         kind = next((each.kind for each in faults), "")
         return "" if kind == "duplicate" and (step.guard in UNGUARDED or step.conflicts) else kind

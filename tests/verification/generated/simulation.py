@@ -63,10 +63,12 @@ class Simulation:
         if scenario.capacity and scenario.seed % 2:  # Sagas outgrow this after a step or two, and are evicted.
             settings = {"max_running_bytes": scenario.capacity * 4_096}
         settings |= {"retention_s": scenario.retention_s} if scenario.retention_s else {}
-        used = {step.participant for saga in scenario.sagas for step in saga.steps}
+        used = {step.participant for saga in scenario.sagas for step in saga.all_steps()}
         used |= {each.participant or "right" for each in scenario.incidents if each.kind in ("redeploy", "rollout")}
         services = {name: services[name] for name in PARTICIPANTS if name in used}  # each takes time to register
         self._rehearsal = self._network.rehearsal = Deployment(services, fault=self._network, settings=settings)
+        for database in self._databases.values():
+            database.epoch_s = self._rehearsal.epoch_s
 
     async def run(self, *, trace):
         rehearsal, scenario = self._rehearsal, self._scenario

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.generated.evidence import Evidence, Letter, Outcome, Pause, Row, Summary
 from tests.support.generated.oracle import judge
-from tests.support.generated.scenario import CallFault, Incident, Run, Saga, Scenario, Step
+from tests.support.generated.scenario import HANDLER, CallFault, Incident, Run, Saga, Scenario, Step
 
 A, B = Step("a"), Step("b")
 REJECTED = Step("b", behavior="reject")
@@ -150,3 +150,66 @@ def test_unproven_excuses_a_declared_barrier_only_during_a_rollout(incidents, ex
 
 def test_purged_saga_must_not_run_again():
     assert rules((A,), COMMITTED, "?a +a", purged_s=-100) == ["repeated"]
+
+
+CHILD = Saga("child", (Step("x"), Step("y", behavior="reject", attempts="first")))
+CHILD_UNDONE = COMPENSATED._replace(failure_step="y")
+LETTER = Letter("a", "action", "REFUSED")
+
+
+def family_rules(saga, summaries, history, **told):
+    """`summaries` has the end of "s" and each relative, by label. "b:+x" in `history` is a row of the child `s~b`."""
+    first, rows = Evidence("s", saga, finished=True, summary=summaries["s"], **told), []
+    for label in summaries.keys() - {"s"}:
+        first.relatives[label] = Evidence(f"s~{label}", saga.relative(label), finished=True, summary=summaries[label])
+    for time_s, word in enumerate(history.split()):
+        label, _, (sign, *name) = word.rpartition(":")
+        saga_id, step = f"s~{label}" if label else "s", "".join(name)
+        row = Row("left", saga_id, step, "undo" if sign == "-" else "do", f"{saga_id}/{step}#1", "", time_s)
+        notice = row._replace(step=HANDLER, kind="notice", ticket=step, detail="s a ACTION REFUSED")
+        rows += [notice, row._replace(step=HANDLER)] if sign == "!" else [row]
+    return sorted({each.rule for each in judge(Scenario(0, (saga,)), [first], rows)})
+
+
+@pytest.mark.parametrize(
+    ("summaries", "history", "expected"),
+    [
+        ({"s": COMMITTED, "b": COMMITTED}, "+a b:+x b:+y +c", []),
+        ({"s": COMMITTED}, "+a +c", ["missing-effect"]),
+        ({"s": COMMITTED, "b": COMMITTED}, "+a b:+x +c", ["missing-effect"]),
+        ({"s": COMMITTED, "b": CHILD_UNDONE}, "+a b:+x b:-x +c", ["missing-effect"]),
+        ({"s": COMMITTED, "b": COMMITTED}, "b:+x +a b:+y +c", ["out-of-order"]),
+        ({"s": COMMITTED, "b": COMMITTED}, "+a b:+x +c b:+y", ["out-of-order"]),
+        ({"s": COMMITTED, "b": COMMITTED, "b-2": CHILD_UNDONE}, "+a b:+x b:+y +c", ["duplicated"]),
+        ({"s": COMMITTED, "b": COMMITTED}, "+a b:+x b:+y +c c:+x", ["unknown-saga"]),
+        ({"s": COMPENSATED, "b": CHILD_UNDONE}, "+a b:+x b:-x -a", []),
+        ({"s": COMPENSATED, "b": CHILD_UNDONE}, "+a b:+x -a b:-x", ["out-of-order"]),
+        ({"s": COMPENSATED._replace(failure_reason="OTHER"), "b": CHILD_UNDONE}, "+a -a", ["false-reply"]),
+        (
+            {"s": COMPENSATED, "b": CHILD_UNDONE, "b-undo": COMMITTED},
+            "+a b-undo:+x b-undo:+y -a",
+            ["undo-without-effect"],
+        ),
+        ({"s": COMPENSATED, "b": COMMITTED}, "+a b:+x b:+y -a", ["effect-left", "failed-without-cause"]),
+    ],
+)
+def test_children(summaries, history, expected):
+    saga = Saga("s", (A, Step("b", child=CHILD, undo_child=CHILD), Step("c")))
+    assert family_rules(saga, summaries, history) == expected
+
+
+@pytest.mark.parametrize(
+    ("count", "history", "expected"),
+    [
+        (1, "dead-letter-1:!first", []),
+        (0, "", ["notice-missing"]),
+        (1, "dead-letter-1:!other", ["wrong-notice"]),
+        (1, "dead-letter-1:!first dead-letter-1:!first", ["duplicated"]),
+        (2, "dead-letter-1:!first dead-letter-2:!first", ["wrong-notice"]),
+        (1, "dead-letter-1:!first dead-letter-1~dead-letter-1:!second", ["unknown-saga"]),
+    ],
+)
+def test_one_notice_per_dead_letter(count, history, expected):
+    saga = Saga("s", (Step("a", "retriable", behavior="reject", attempts="first"),), handler=Step(HANDLER, "retriable"))
+    summaries = {"s": COMMITTED._replace(letters=(LETTER,))} | {f"dead-letter-{n + 1}": COMMITTED for n in range(count)}
+    assert family_rules(saga, summaries, f"{history} +a", letters={"first": LETTER}) == expected

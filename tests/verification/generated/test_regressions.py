@@ -3,9 +3,9 @@
 import pytest
 
 from amends.participant._dispatch import declared_barriers
-from amends_coordinator.core import decide, guards, restore
+from amends_coordinator.core import children, decide, flow, guards, restore
 from amends_coordinator.engine.execution import requests
-from tests.support.generated.scenario import NEVER, CallFault, Command, Incident, Run, Saga, Scenario, Step
+from tests.support.generated.scenario import HANDLER, NEVER, CallFault, Command, Incident, Run, Saga, Scenario, Step
 from tests.verification.generated.simulation import simulate
 
 SCENARIOS = {
@@ -49,7 +49,23 @@ def test_scenario_passes(name):
 
 
 RESET = (CallFault("reset"),)
+SLOW_CHILD = Saga("child", (Step("a", "sleep", wait_s=10), Step("b")))
+UNGUARDED_CHILD = Saga("child", (Step("a", guard="none", faults=RESET),))
 RULES = {
+    "must_abort_child": (
+        guards,
+        "abort-ignored",
+        Saga("s", (Step("a", child=SLOW_CHILD, undo_child=SLOW_CHILD),), commands=(Command("abort", at_s=1),)),
+    ),
+    "child_passes_doubt": (guards, "doubt-lost", Saga("s", (Step("a", "pivot", child=UNGUARDED_CHILD),))),
+    "owes_notice": (
+        children,
+        "notice-missing",
+        Saga(
+            "s", (Step("a", "retriable", behavior="reject", retry="one_attempt"),), handler=Step(HANDLER, "retriable")
+        ),
+    ),
+    "_length_us": (flow, "woke-early", Saga("s", (Step("a", "sleep", reads="input", until=True), Step("b")))),
     "_is_static": (requests, "duplicated", Saga("s", (Step("a", guard="naive", participant="legacy", faults=RESET),))),
     "_barrier_changed": (
         requests,
@@ -99,7 +115,7 @@ RULES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
 def test_scenario_fails_only_without_its_rule(name, monkeypatch):
-    """S3, S4, L1: static participants, rollouts, restores and clock steps reach the rules that exist for them."""
+    """S3, S4, L1: children, handlers, static participants, rollouts, restores and clock steps reach their rules."""
     module, rule, saga, *incidents = RULES[name]
     scenario = Scenario(0, (saga,), tuple(incidents))
     assert simulate(scenario).violations == []
