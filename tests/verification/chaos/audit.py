@@ -13,15 +13,15 @@ PROCESS_FAULTS = Scenario(0, incidents=(Incident("processes"),))
 async def audit(system, load):
     """Return a (kind, description) pair for each violation and each process that failed by itself."""
     rows = [row for database in load.databases.values() for row in database.rows()]
-    evidences = {evidence.saga_id: evidence for evidence in load.evidences}
+    evidences = {each.saga_id: each for first in load.evidences for each in first.family()}
     findings = []
     for violation in judge(PROCESS_FAULTS, load.evidences, rows):
         kind, evidence = violation.rule if violation.rule in KINDS else "inconsistent", evidences.get(violation.saga_id)
         details = "" if evidence is None or len(findings) >= DETAILED else f"\n{describe(evidence.saga)}\n{evidence}"
         findings.append((kind, f"{violation}{details}"))
     states = dict(await system.query("SELECT id, state FROM saga"))
-    told = {each.saga_id: each.summary.state for each in load.evidences if each.summary is not None}
-    running = {each.saga_id for each in load.evidences if not each.finished}
+    told = {each.saga_id: each.summary.state for each in evidences.values() if each.summary is not None}
+    running = {each.saga_id for each in evidences.values() if not each.finished}
     findings += [
         ("inconsistent", f"{saga_id} is {states.get(saga_id)} in the ledger, but GetSaga said {told.get(saga_id)}")
         for saga_id in sorted({*states, *told} - running)

@@ -18,12 +18,15 @@ from tests.support.generated.evidence import Evidence
 from tests.support.generated.participants import Database
 from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.waiting import eventually
+from tests.verification.chaos.families import FAMILIES
 from tests.verification.chaos.threaded import Threaded
 
 CLIENTS = 6
 SAGAS_PER_SHAPE = 12
 """A node validates and stores new steps one at a time. If every saga had its own, that queue would time clients out."""
 SHAPES_IN_USE = 8
+FAMILY_EVERY = 20
+"""One saga in this many is a parent."""
 MAX_IN_FLIGHT = 64
 """On a slow machine this lowers the rate, so that overload does not look like a fault."""
 FINISH_BOUND_S = 150
@@ -54,7 +57,8 @@ class Load:
         while True:
             if len(self.tasks) < MAX_IN_FLIGHT:
                 shape = seed * 100_000 + len(self.evidences) // SAGAS_PER_SHAPE + chance.randrange(SHAPES_IN_USE)
-                saga = draw_real_time_saga(shape, f"s{shape}")
+                family, rest = divmod(len(self.evidences), FAMILY_EVERY)
+                saga = draw_real_time_saga(shape, f"s{shape}") if rest else FAMILIES[family % len(FAMILIES)]
                 self.add(Evidence(f"{saga.name}-{len(self.evidences)}", saga))
             await asyncio.sleep(1 / rate)
 

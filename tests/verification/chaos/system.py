@@ -21,11 +21,12 @@ class System:
 
     Attributes:
         takeovers_s: For each kill, the time until none of the node's sagas was left without a live owner.
+        interrupted_children: How many unfinished children and handlers the killed nodes owned.
     """
 
     def __init__(self, data, primary, standby, lease_s):
         self.data, self.primary, self.standby = data, primary, standby
-        self.takeovers_s = []
+        self.takeovers_s, self.interrupted_children = [], 0
         # The standby comes first, so a node must look for the primary.
         self.url = f"postgresql://postgres@127.0.0.1:{standby.port},127.0.0.1:{primary.port}/postgres"
         settings = {
@@ -61,6 +62,7 @@ class System:
         killed_s = time.monotonic()
         await node.kill()
         owned = await self.query(f"SELECT id FROM saga WHERE owner = %s AND {UNFINISHED}", node_id)
+        self.interrupted_children += sum("~" in saga_id for (saga_id,) in owned)
         async with asyncio.TaskGroup() as group:
             group.create_task(node.start())
             orphans = f"SELECT 1 FROM saga WHERE id = ANY(%s) AND {UNFINISHED} AND (owner IS NULL OR owner = %s)"
