@@ -49,6 +49,8 @@ EXEMPT = {
             "Step.continues_on_timeout",
             "SagaClient.list",
             "SagaClient.watch",
+            "Saga.method",
+            "SagaHandle.child",
             "SagaHandle.get",
             "SagaHandle.step_response",
         ),
