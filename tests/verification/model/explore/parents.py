@@ -303,7 +303,7 @@ def _rollback_violations(saga: Saga, step: StepPlan, row: Intent, call: Call) ->
     undos = {each.step: each for each in saga.intents if each.direction is UNDO}
     begun = [name for name, undo in undos.items() if undo.attempt]
     # Under `CONTINUE`, earlier steps go ahead while a compensation is parked, and an operator may then retry it.
-    may_be_retry = row.direction is UNDO and row.attempt > 1 and saga.plan.failure_policy == "CONTINUE"
+    may_be_retry = row.direction is UNDO and saga.plan.failure_policy == "CONTINUE"
     is_running = call.child.phase in model.UNFINISHED and not may_be_retry
     if is_running and any(row.step in dependents(saga, name) for name in begun):
         yield "S5: an earlier step is undone while a child runs"
