@@ -133,9 +133,10 @@ class Causes:
         is_alone = len(incidents) == len(self._scenario.sagas) == 1 and not self._scenario.capacity
         return SHORT_BUDGET_S + 2 * SLACK_S if is_plain and is_alone and budgets == {"short"} else math.inf
 
-    def longest_abort_s(self):
-        """Return how long a child can run on after its parent began to roll back."""
-        return math.inf if self._scenario.capacity or self.can_shorten_timers else self._stall_s() + 1
+    def longest_abort_s(self, step):
+        """Return how long after this saga's failure the first call of a child's step can still arrive."""
+        is_delayed = step.faults or self._hits(step, "down") or self._hits(step, "hung") or self._scenario.capacity
+        return math.inf if is_delayed or self.can_shorten_timers else self._stall_s() + 1
 
     def can_park(self, step):
         """Whether any call of the step can need an operator."""

@@ -61,6 +61,8 @@ def draw_scenario(seed):
     families, sagas = Families(dice), scenario.sagas
     if seed % CHILDREN_EVERY == 3 and sagas[0].copies == 1:
         sagas = (families.parent("s0"), *sagas[2:])
+        if dice.chance(0.25):  # an incident or a full node excuses a late abort
+            scenario = replace(scenario, incidents=(), capacity=None)
     return replace(scenario, sagas=tuple(map(families.with_extras, sagas)))
 
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from tests.support.generated.scenario import HANDLER, HANDLER_GUARDS, CallFault, Step
+from tests.support.generated.scenario import HANDLER, HANDLER_GUARDS, CallFault, Command, Step
 
 CALL_FORMS = ("step", "read_only", "pivot", "retriable", "on_compensated")
 FLOW = ("name", "form", "after", "when", "items", "items_from", "concurrency", "best_effort")
@@ -17,10 +17,12 @@ class Families:
         self._dice = dice
 
     def parent(self, name):
-        while True:
-            saga = self._with_children(self._dice.saga(name, size=3, is_declared=True), GENERATIONS, 0.5)
-            if saga.labels:
-                return saga
+        """Many parents get a command while a slow child runs. Most drawn commands come too early for that."""
+        dice, saga = self._dice, None
+        while saga is None or not saga.labels:
+            saga = self._with_children(dice.saga(name, size=3, is_declared=True), GENERATIONS, 0.5)
+        command = Command(dice.choice(("abort", "abort", "terminate")), dice.choice((0.2, 0.5, 1)))
+        return replace(saga, commands=(command,)) if dice.chance(0.35) else saga
 
     def with_extras(self, saga, *, is_child=False):
         """Add a handler, and let sleeps read their time from data."""
@@ -95,7 +97,17 @@ class Families:
         commands = tuple(command for command in saga.commands if command.kind != "start")
         saga = replace(saga, steps=tuple(steps), commands=commands, start_s=0, output="", tenant="")
         saga = replace(saga, waits_by="run", wait_timeout_s=None)
+        saga = _slowed(saga) if dice.chance(0.4) else saga
         return self.with_extras(self._with_children(saga, generations, 0.15) if generations else saga, is_child=True)
+
+
+def _slowed(saga):
+    """Begin with a sleep, so that an abort finds the child before its point of no return."""
+    steps = [
+        s if s.after is None or s.form == "on_compensated" else replace(s, after=("pause", *s.after))
+        for s in saga.steps
+    ]
+    return replace(saga, steps=(Step("pause", "sleep", wait_s=5), *steps), timeout_s=None)
 
 
 def _undone_by(step, child):

@@ -99,17 +99,17 @@ class Relatives:
             yield "doubt-lost", f"{child.saga_id} is unproven, but its parent is not"
 
     def _check_abort(self, name, child):
-        """A child that its parent no longer wants begins no further compensatable step."""
+        """A child that its parent no longer wants begins no further step, unless it is past its point of no return."""
         evidence = self._evidence
         if evidence.committed or "terminate" in evidence.accepted or self._saga.step(name).form == "on_compensated":
             return
-        latest_s, first_calls = evidence.summary.failed_at_s + self._causes.longest_abort_s(), {}
-        for row in self._oracles[child.saga_id].calls():
-            if row.detail == "action 1" and child.saga.step(row.step).form == "step":
-                first_calls.setdefault(child.saga.step(row.step), row.time_s)
-        for step, time_s in first_calls.items():
-            if time_s > latest_s and not step.faults:
+        calls = [row for row in self._oracles[child.saga_id].calls() if row.detail == "action 1"]
+        for step in (each for each in child.saga.steps if each.form != "on_compensated"):
+            began_s = min((row.time_s for row in calls if row.step in step.names), default=-math.inf)
+            if began_s > evidence.summary.failed_at_s + self._causes.longest_abort_s(step):
                 yield "abort-ignored", f"{child.saga_id} began step {step.name} after its parent had failed"
+            if step.form in ("pivot", "retriable"):
+                return
 
     def _check_rejections(self):
         """A step fails only if its child rolled back, and the saga then has the child's reason."""
