@@ -16,20 +16,22 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.budget import backoff_us
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.links import ChildFacts, Links, Parent
 from amends_coordinator.core.model.plan import MAX_DESCENDANTS
-from amends_coordinator.core.model.saga import LINK_FORMAT
-from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome, SagaState
+from amends_coordinator.core.model.saga import LINK_FORMAT, IndexedDeadLetters
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome, Resolution, SagaState
 from amends_coordinator.core.settle import failure_of, schedule_retry
 from amends_coordinator.core.transitions import IntentMove
 
 if TYPE_CHECKING:
     from amends_coordinator.core.commands import ChildReport
     from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.ids import DeadLetterId, SagaId
     from amends_coordinator.core.model.plan import ChildPlan
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
 
@@ -114,6 +116,26 @@ def recall(draft: Draft, call: Intent, message: str = "") -> None:
     if call.state is IntentState.WAITING:
         call = draft.move(call, IntentMove.CALL_AGAIN)
     draft.put(call, unsettled=True, next_attempt_time=draft.at.now)
+
+
+def unsettled_child(saga: Saga, letter_id: DeadLetterId) -> SagaId | None:
+    """Return the child whose outcome an open dead letter's call lacks, because the saga was terminated."""
+    letter = IndexedDeadLetters.of(saga.dead_letters).by_key.find(letter_id)
+    if letter is None or letter.step is None or letter.direction is None or not guards.letter_is_open(letter):
+        return None
+    call = saga.intent(letter.step, letter.direction)
+    return call.child_id if call is not None and call.is_child and call.unsettled else None
+
+
+def check_resolution(parent: Saga, child: Saga, resolution: Resolution) -> None:
+    """Raise `CommandRefusedError` unless the state of an awaited child agrees with an operator's finding."""
+    link = child.links and child.links.parent
+    if not (link and link.saga_id == parent.id and link.is_awaited):
+        return
+    wrong = Resolution.DID_NOT_HAPPEN if child.state is SagaState.COMMITTED else Resolution.HAPPENED
+    if not child.state.ended or resolution is wrong:
+        advice = "retry the dead letter to take its outcome" + ("" if child.state.ended else ", or end that saga first")
+        raise CommandRefusedError(Refusal.RESOLUTION_REFUSED, f"child saga {child.id} is {child.state}; {advice}")
 
 
 def plan_of(saga: Saga, call: Intent) -> ChildPlan:

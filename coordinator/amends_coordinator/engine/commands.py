@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from amends_coordinator.core.abort import abort_failure
+from amends_coordinator.core.children import check_resolution, unsettled_child
 from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.command_rules import decide_command, needs_lookup_first
 from amends_coordinator.core.commands import (
@@ -121,9 +122,13 @@ class CommandRunner:
                 response=response,
             )
 
+        stored = await self._context.ledger.load(request.saga_id)
+        if stored is not None and (child_id := unsettled_child(stored.saga, letter_id)):
+            if (child := await self._context.ledger.load_steps(child_id, ())) is not None:
+                check_resolution(stored.saga, child.saga, resolution)
         # After a manual undo, the lookup's OK would cause a second undo.
-        if resolution is not Resolution.UNDONE_BY_HAND:
-            answered = await self._look_up_first(request, letter_id, command)
+        elif stored is not None and resolution is not Resolution.UNDONE_BY_HAND:
+            answered = await self._look_up_first(stored, request, letter_id, command)
             if answered is not None and _settled_by_lookup(answered.saga, letter_id, resolution):
                 return answered
         return _require_saga(request, await self._execute(request, command))
@@ -261,16 +266,15 @@ class CommandRunner:
         return version
 
     async def _look_up_first(
-        self, request: CommandRequest, letter_id: DeadLetterId, make_command: Callable[[], Command]
+        self, stored: StoredSaga, request: CommandRequest, letter_id: DeadLetterId, make_command: Callable[[], Command]
     ) -> StoredSaga | None:
         """Run the lookup and return the saga afterwards, or None if a lookup cannot settle the dead letter.
 
         Raises:
             CommandRefusedError: The resolution is invalid anyway, so the lookup is skipped.
         """
-        stored = await self._context.ledger.load(request.saga_id)
         # No driver would run the lookup of a paused saga.
-        if stored is None or stored.paused_time is not None or not needs_lookup_first(stored.saga, letter_id):
+        if stored.paused_time is not None or not needs_lookup_first(stored.saga, letter_id):
             return None
         decide_command(stored.saga, make_command())
         letter = _letter(stored.saga, letter_id)

@@ -6,7 +6,8 @@ from datetime import timedelta
 import pytest
 
 from amends import Retry, Saga
-from amends_coordinator.core.model.states import ACTION, IntentState, SagaState
+from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.states import ACTION, IntentState, Resolution, SagaState
 from amends_coordinator.core.tracing import attempt_span_id, trace_of
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError
@@ -211,3 +212,30 @@ async def test_handler_is_called_once_although_its_node_dies_first(cluster):
     await asyncio.sleep(600)
     assert [call.key for call in second.participants.calls] == ["s~kid~dead-letter-1/on_dead_letter/action"]
     assert (cluster.saga("s~kid").state, cluster.saga("s~kid").due_time) == (SagaState.COMPENSATION_FAILED, None)
+
+
+@pytest.mark.parametrize(
+    ("child_state", "refused", "accepted"),
+    [(COMMITTED, "DID_NOT_HAPPEN", "UNDONE_BY_HAND"), (COMPENSATED, "HAPPENED", "DID_NOT_HAPPEN")],
+)
+@in_cluster
+async def test_operator_cannot_contradict_the_child_of_a_terminated_saga(cluster, child_state, refused, accepted):
+    """S4."""
+    node = await cluster.add()
+    await start(node, parent(sleep=timedelta(minutes=1)))
+    await asyncio.sleep(1)
+    await node.engine.commands.terminate("s", ACTOR)
+    (letter,) = (each for each in cluster.saga().dead_letters if each.step == "kid")
+
+    async def resolve(finding):
+        await node.engine.commands.resolve(letter.id, ACTOR, resolution=Resolution(finding), response=None)
+
+    with pytest.raises(CommandRefusedError, match="child saga s~kid is RUNNING"):
+        await resolve(accepted)
+    if child_state is COMPENSATED:
+        await node.engine.commands.abort("s~kid", ACTOR)
+    await asyncio.sleep(70)
+    with pytest.raises(CommandRefusedError, match=f"child saga s~kid is {child_state}"):
+        await resolve(refused)
+    await resolve(accepted)
+    assert cluster.saga().intent("kid", ACTION).resolution == accepted
