@@ -298,9 +298,11 @@ def _looked_up(step: StepPlan, lookup: CallPlan) -> str:
 def _decided(step: StepPlan) -> str:
     if step.kind is StepKind.PIVOT:
         return "else parked for an operator; the saga stays RUNNING"
-    if step.on_unknown is OnUnknown.PARK:
-        return "else parked for an operator (on_unknown); independent steps continue"
     undo = step.compensation
+    is_saga = undo is not None and undo.child is not None
+    if step.on_unknown is OnUnknown.PARK:
+        why = ", by default PARK: a compensation that is a saga runs even if nothing happened" if is_saga else ""
+        return f"else parked for an operator (on_unknown{why}); independent steps continue"
     if undo is None or not undo.finds_unanswered_work:
         name = "its compensation" if undo is None else method_name(undo)
         return f"else parked for an operator, and the saga rolls back: {name} needs the missing response"
@@ -310,6 +312,7 @@ def _decided(step: StepPlan) -> str:
         )
         return f"else the saga rolls back: {first}{method_name(undo)} runs only if that response is no rejection"
     how = "finds it by the action's key" if undo.by_key else "does not need the response"
+    how = "runs even if nothing happened" if is_saga else how
     return f"else undone as if it had happened, and the saga rolls back: {method_name(undo)} {how}"
 
 

@@ -35,7 +35,7 @@ class OnUnknown(Enum):
     """What to do when a step's outcome is still unknown after its retries and lookup."""
 
     COMPENSATE = saga_definition_pb2.ON_UNKNOWN_COMPENSATE
-    """Assume that the step happened and compensate it. This is the default."""
+    """Assume that the step happened and compensate it. This is the default, unless a saga undoes a method."""
     PARK = saga_definition_pb2.ON_UNKNOWN_PARK
     """Open a dead letter for an operator. Independent steps continue."""
 

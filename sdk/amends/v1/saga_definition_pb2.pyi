@@ -32,7 +32,7 @@ class _OnUnknown:
 class _OnUnknownEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnUnknown.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ON_UNKNOWN_UNSPECIFIED: _OnUnknown.ValueType  # 0
-    """Never sent; an unset value counts as `ON_UNKNOWN_COMPENSATE`."""
+    """Never sent; `Step.on_unknown` states the default."""
     ON_UNKNOWN_COMPENSATE: _OnUnknown.ValueType  # 1
     """Assume that the action may have happened, and compensate it."""
     ON_UNKNOWN_PARK: _OnUnknown.ValueType  # 2
@@ -42,7 +42,7 @@ class OnUnknown(_OnUnknown, metaclass=_OnUnknownEnumTypeWrapper):
     """What to do with a compensatable step when neither retries nor the lookup establish the action's outcome."""
 
 ON_UNKNOWN_UNSPECIFIED: OnUnknown.ValueType  # 0
-"""Never sent; an unset value counts as `ON_UNKNOWN_COMPENSATE`."""
+"""Never sent; `Step.on_unknown` states the default."""
 ON_UNKNOWN_COMPENSATE: OnUnknown.ValueType  # 1
 """Assume that the action may have happened, and compensate it."""
 ON_UNKNOWN_PARK: OnUnknown.ValueType  # 2
@@ -337,7 +337,9 @@ class Step(_message.Message):
     after_none: _builtins.bool
     """Whether the step has no dependencies, even if it is not listed first. Mutually exclusive with `after`."""
     on_unknown: Global___OnUnknown.ValueType
-    """What to do if the action's outcome stays unknown. Compensatable steps only. Unset: `ON_UNKNOWN_COMPENSATE`."""
+    """What to do if the action's outcome stays unknown. Compensatable steps only. Unset: `ON_UNKNOWN_COMPENSATE`, or
+    `ON_UNKNOWN_PARK` if the action is a method and its compensation is a saga, which runs even if nothing happened.
+    """
     at_most_once: _builtins.bool
     """Never retry the action after an attempt with an unknown outcome, including one interrupted by a coordinator crash.
     Only for a compensatable step or the pivot.

@@ -8,7 +8,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
 from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
-from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, StepKind
+from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import empty_definition, resolve_header
 from amends_coordinator.definitions.compiled import compile_definition
@@ -122,6 +122,22 @@ def test_a_saga_undoes_a_method_or_earlier_work_and_follows_a_rollback() -> None
     assert (plan.steps[1].guarantee, plan.steps[1].compensation.by_key) == (Guarantee.KEY, False)
     assert plan.on_compensated[0].action.method == "saga:nap"
     assert "its compensation is a saga" in explain(registered(definition(text))).steps[1].key
+
+
+@pytest.mark.parametrize(
+    ("option", "expected", "sentence"),
+    [
+        pytest.param("", OnUnknown.PARK, "by default PARK: a compensation that is a saga runs even if", id="default"),
+        pytest.param("on_unknown: ON_UNKNOWN_COMPENSATE", OnUnknown.COMPENSATE, "saga:nap runs even if", id="chosen"),
+    ],
+)
+def test_a_method_that_a_saga_undoes_parks_by_default(option: str, expected: OnUnknown, sentence: str) -> None:
+    undo = f"compensation {{ {nap()} }}"
+    text = HEAD + step("book", f'method: "{SERVICE}/Book"', f"{undo} {option}") + step("child", nap(), undo)
+    assert [each.on_unknown for each in compiled(text).plan.steps] == [expected, OnUnknown.COMPENSATE]
+    resolved = registered(definition(text))
+    assert resolve(resolved) == resolved
+    assert sentence in explain(resolved).steps[0].when_unknown[-1]
 
 
 def test_a_fan_out_of_children_runs_all_items_at_once() -> None:

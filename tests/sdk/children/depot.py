@@ -54,6 +54,8 @@ class Depot:
     async def book(self, parcel: Parcel) -> Shipped:
         if parcel.city == "Atlantis":
             raise Rejected("no route", reason="NO_ROUTE")
+        if parcel.city == "Offline":
+            raise ConnectionError("the carrier is down")
         if current_step().key in self.cancelled:
             raise Rejected("already cancelled")
         self.apply(f"booked {parcel.city}")

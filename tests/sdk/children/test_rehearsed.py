@@ -14,6 +14,7 @@ from amends import (
     DeadLetterNotice,
     DefinitionError,
     InvalidRequestError,
+    OnUnknown,
     Retry,
     Saga,
     SagaNotFoundError,
@@ -122,6 +123,29 @@ async def test_a_saga_undoes_an_undo_only_step_and_follows_a_rollback(rehearsal,
     parent.on_compensated("notice", notice(parent.input))
     assert (await rehearsal.run(parent, Parcel("Atlantis"))).reason == "NO_ROUTE"
     assert depot.counts == {"booked Rome": -1, "told Atlantis": 1}
+
+
+def offline_booking(on_unknown=None):
+    parent, undo = Saga("parent", input=Parcel), parcel_return(Shipped("Offline", "t"))
+    once = Retry(maximum_attempts=1)
+    parent.step("book", Depot.book(parent.input), compensation=undo, retry=once, on_unknown=on_unknown)
+    return parent
+
+
+@rehearsed
+async def test_a_saga_does_not_undo_a_method_whose_outcome_is_unknown(rehearsal, depot):
+    handle = await rehearsal.client.start(offline_booking(), Parcel("Offline"))
+    with pytest.raises(WaitTimeoutError, match="OUTCOME_UNKNOWN"):
+        await handle.wait(10 * MINUTE)
+    assert isinstance(await handle.wait(), CompensationFailed)  # The saga's timeout does not start the child either.
+    assert [each.child_saga_id for each in (await handle.get()).intents] == [""]
+    assert not depot.counts
+
+
+@rehearsed
+async def test_a_saga_undoes_an_unknown_outcome_if_the_step_asks_for_it(rehearsal, depot):
+    end = await rehearsal.run(offline_booking(OnUnknown.COMPENSATE), Parcel("Offline"))
+    assert (type(end), end.unproven, depot.counts) == (Compensated, True, {"booked Offline": -1})
 
 
 def test_a_parent_waits_for_the_operator_of_its_child_and_says_why(caplog):

@@ -226,7 +226,8 @@ def _fill_on_unknown(step: pb.Step, path: str, violations: ViolationList) -> Non
     elif step.on_unknown and step.kind in NOT_COMPENSATABLE_REASONS:
         violations.add(path, f"only allowed on a compensatable step: {NOT_COMPENSATABLE_REASONS[step.kind]}")
     elif step.kind == pb.STEP_KIND_COMPENSATABLE:
-        step.on_unknown = step.on_unknown or pb.ON_UNKNOWN_COMPENSATE
+        is_blind = step.action.method and step.compensation.HasField("saga")  # A child never sees the action's key.
+        step.on_unknown = step.on_unknown or (pb.ON_UNKNOWN_PARK if is_blind else pb.ON_UNKNOWN_COMPENSATE)
 
 
 def _check_settle_delay(step: pb.Step, path: str, violations: ViolationList) -> None:
