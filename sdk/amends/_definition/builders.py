@@ -7,15 +7,18 @@ coordinator calls it before it stores a JSON payload.
 from __future__ import annotations
 
 import logging
-from functools import cache
+from copy import deepcopy
+from functools import cache, partial
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING
 
-from amends._definition.payloads import codec_of, unfollowed_code
+from amends._definition.payloads import codec_of
+from amends._definition.payloads.codec import Codec
 from amends._shared.builders import builder_rpc
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 log = logging.getLogger("amends.definition")
 
@@ -40,14 +43,28 @@ def built_class(function: object) -> type | None:
 
 
 @cache
-def warn_of_unfollowed_code(saga: str, payload_class: type) -> None:
+def warn_of_skipped_code(saga: str, payload_class: type) -> None:
     """Warn once of the code in an input or signal class that JSON would bypass."""
-    if found := unfollowed_code(payload_class):
+    if (codec := codec_of(payload_class)) and (found := dict.fromkeys(_skipped_code(codec))):
         log.warning(
-            "saga %r: amends cannot tell what %s %s, so JSON for %s may be refused or keep a wrong value."
+            "saga %r: JSON for %s may skip %s, and then be refused or keep a wrong value."
             " Declare Saga(..., built_by=service) to have that service run the class's constructor",
             saga,
-            " and ".join(found),
-            "does" if len(found) == 1 else "do",
             payload_class.__name__,
+            " and ".join(found),
         )
+
+
+def _skipped_code(codec: Codec) -> Iterator[str]:
+    """Name the validators and factories at any depth, except those of fields that the coordinator never trusts."""
+    owner = codec.kind.cls.__name__
+    for hook in codec.kind.hooks if len(codec.changed_fields) < len(codec.fields) else ():
+        yield f"the validator {owner}.{getattr(hook, '__name__', '__post_init__')}"
+    for name, field in codec.fields.items():
+        if field.declared.functions and name not in codec.changed_fields:
+            yield f"the validator of {owner}.{name}"
+        factory = given.func if isinstance(given := field.declared.factory, partial) else given
+        if isinstance(factory, FunctionType | MethodType) and factory is not deepcopy and not field.is_computed:
+            yield f"the default factory of {owner}.{name}"
+        if isinstance(field.item, Codec):
+            yield from _skipped_code(field.item)

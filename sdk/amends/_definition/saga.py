@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 
-from amends._definition.builders import warn_of_unfollowed_code
+from amends._definition.builders import warn_of_skipped_code
 from amends._definition.children import child_call, child_method
 from amends._definition.conditions import data_source, response_condition
 from amends._definition.dead_letters import handler_step
@@ -741,7 +741,7 @@ class Saga(Generic[In, Out]):
 
     def _declare_payload(self, payload_class: type) -> None:
         if self.built_by is None:
-            warn_of_unfollowed_code(self.name, payload_class)
+            warn_of_skipped_code(self.name, payload_class)
         elif codec_of(payload_class) is not None:
             self.built_by.builds(payload_class)
 

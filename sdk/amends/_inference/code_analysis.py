@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property, lru_cache, partial, partialmethod, singledispatchmethod
+from functools import cached_property, lru_cache, partial
 from itertools import pairwise
 from types import BuiltinMethodType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, cast
@@ -167,52 +167,6 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
             varying |= stored if is_varying else set()
     changed |= {name for name in read & everything if mutates and fields[name]}
     return Effects(everything & (read | changed), everything & changed, everything & varying)
-
-
-def hides_calls(validator: object, owner: type, fields: Mapping[str, Collection[type]]) -> bool:
-    """Return whether a validator may hand its object, or a mutable field, to code that `effects_of` does not read."""
-    functions = list(_reachable(validator, (owner, *(each for kinds in fields.values() for each in kinds)), set()))
-    steps = [step for each in functions for step in _instructions(each.__code__)]
-    names = _names(steps)
-    prefixes = tuple(_texts(steps) - fields.keys()) if "getattr" in names else ()  # as in f"clean_{name}"
-    members = {*names, *(name for name in dir(owner) if name.startswith(prefixes))} - fields.keys()
-    if any(_is_unread(inspect.getattr_static(owner, name, None), functions) for name in members):
-        return True
-    is_handed_on = any(fields.get(name) for name in names) or may_read(validator, owner, ())
-    referred = (value for each in functions for value in (*_referred(each, names), *(each.__defaults__ or ())))
-    return is_handed_on and (
-        any(each.opname == "IMPORT_NAME" for each in steps) or any(_is_unread(each, functions) for each in referred)
-    )
-
-
-def _is_unread(value: Any, read: list[FunctionType]) -> bool:
-    """Return whether a value is code outside `read` and the standard library, or a collection that holds some."""
-    kind = type(cast("object", value))
-    if kind in (list, tuple, set, frozenset, dict):
-        return any(callable(each) and _is_unread(each, read) for each in (value.values() if kind is dict else value))
-    if (function := _unbound(value)) is not None:
-        return function not in read and (hasattr(function, "__wrapped__") or not _is_builtin(function))
-    is_code = callable(value) or kind in (partialmethod, singledispatchmethod)
-    return is_code and not issubclass(kind, type) and kind.__module__ not in ("builtins", "typing", "types")
-
-
-def reads_variable(factory: object) -> bool:
-    """Return whether a factory that counts as constant reads something that the application may assign later."""
-    for function in _reachable(factory.func if isinstance(factory, partial) else factory, (object,), set()):
-        value: object = None
-        for step, after in pairwise(_instructions(function.__code__)):
-            if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
-                value = _lookup(function, step.argval)
-            elif _is_attribute(step) and not issubclass(type(value), _DATA):
-                value = inspect.getattr_static(value, step.argval, None)
-            else:
-                continue
-            kind = type(value)
-            is_item = kind is dict and after.opname == "LOAD_CONST"
-            is_data = issubclass(kind, _DATA) and not issubclass(kind, Enum)
-            if is_item or ((is_data or value is None) and not (step.argval.isupper() or after.opname.endswith("CALL"))):
-                return True
-    return False
 
 
 def may_read(method: object, owner: type, fields: Collection[str], seen: tuple[object, ...] = ()) -> bool:

@@ -23,7 +23,6 @@ from google.protobuf.message import Message
 
 from amends._definition.payloads.codec import Reading
 from amends._definition.payloads.derive import codec_of, mark_removed
-from amends._definition.payloads.unfollowed import unfollowed_code
 from amends._shared.payloads.edits import mark_non_default
 from amends.errors import DefinitionError, WrongMessageError
 
@@ -35,7 +34,6 @@ __all__ = [
     "message_class",
     "to_message",
     "to_repeatable",
-    "unfollowed_code",
 ]
 
 T = TypeVar("T")

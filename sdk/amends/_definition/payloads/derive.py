@@ -320,7 +320,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     declared, rule = field.declared, field.rule
     if not declared.has_default:
         return
-    factory = declared.factory if needs_analysis(declared.factory) else None
+    factory = declared.factory if _needs_analysis(declared.factory) else None
     if not declared.varies and factory is not None and reads_configuration(factory, _returns_setting):
         rule.default_kind = PayloadField.DEFAULT_PRIVATE
         return
@@ -342,7 +342,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
         rule.default_kind, rule.default_value = rule.DEFAULT_VALUE, message.SerializeToString(deterministic=True)
 
 
-def needs_analysis(factory: Any) -> bool:
+def _needs_analysis(factory: Any) -> bool:
     """Return False if there is no factory, or if it makes an empty collection or copies a model's constant one."""
     if type(factory) is partial and factory.func is deepcopy:
         return type(factory.args[0]) not in (list, dict, set)
