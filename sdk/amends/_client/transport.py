@@ -26,7 +26,7 @@ from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
 from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
-from amends._connection.fake_clocks import refuse_fake_clock
+from amends._connection.fake_clocks import blaming_fake_clock
 from amends._shared import django_pools, headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
@@ -205,7 +205,8 @@ class Transport:
     ) -> Awaitable[Response]:
         is_small = cast("Message", request).ByteSize() <= SMALL_REQUEST_BYTES
         metadata = (*self._metadata, *trace.items(), *(_SMALL_REQUEST if is_small else ()))
-        return rpc(request, timeout=timeout_s, metadata=metadata)
+        call = rpc(request, timeout=timeout_s, metadata=metadata)
+        return blaming_fake_clock(call, timeout_s) if self._is_on_network else call
 
     async def call(
         self,
@@ -348,8 +349,6 @@ class Transport:
             response = await send()
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # it would keep the gRPC call alive, which makes a fork unsafe
-            if error.code() is StatusCode.DEADLINE_EXCEEDED and self._is_on_network:
-                refuse_fake_clock()
             if self.spare_count and self._is_node_failure(error, sent_s):
                 await self.failover.fail_over(generation)
             # Keep the new error out of local variables: a reference cycle would keep the request in memory.

@@ -1,4 +1,4 @@
-"""Detects freezegun and time-machine, under which gRPC's deadlines expire at once.
+"""Detects freezegun and time-machine, under which gRPC's deadlines expire early if the clock is set back.
 
 gRPC adds a timeout to `time.time()`, and its core compares the sum with the real clock.
 """
@@ -7,17 +7,33 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Awaitable
+from typing import TypeVar
+
+import grpc
 
 from amends.errors import UnsupportedRuntimeError
 
+T = TypeVar("T")
 
-def refuse_fake_clock() -> None:
-    """Raise `UnsupportedRuntimeError` if a library has replaced the clock. Call it after a deadline has expired."""
-    if library := _clock_library():
-        raise UnsupportedRuntimeError(
-            f"{library} has replaced the clock, so gRPC's deadlines expire before a call is answered. Test the saga "
-            "with amends.testing.Rehearsal, which works with a frozen clock, or use amends outside the frozen block"
-        )
+
+def blaming_fake_clock(call: Awaitable[T], timeout_s: float) -> Awaitable[T]:
+    """Make a call raise `UnsupportedRuntimeError` if a fake clock takes more than half of its timeout."""
+    return _timed(call, timeout_s, library) if (library := _clock_library()) else call
+
+
+async def _timed(call: Awaitable[T], timeout_s: float, library: str) -> T:
+    monotonic = getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)
+    sent_s = monotonic()
+    try:
+        return await call
+    except grpc.aio.AioRpcError as error:
+        if error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED or monotonic() - sent_s > timeout_s / 2:
+            raise
+    raise UnsupportedRuntimeError(
+        f"{library} has replaced the clock, so gRPC's deadlines expire before a call is answered. Test the saga "
+        "with amends.testing.Rehearsal, which works with a frozen clock, or use amends outside the frozen block"
+    )
 
 
 def _clock_library() -> str:

@@ -39,14 +39,52 @@ with amends.embedded_sync("sqlite:///sagas.db", services=[calendar]) as client, 
     except amends.UnsupportedRuntimeError as error:
         print(error)
 """
+SILENT_COORDINATOR = """
+import datetime, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+import freezegun, grpc, time_machine
+import amends
+
+class Silent(grpc.GenericRpcHandler):
+    def service(self, details):
+        return grpc.unary_unary_rpc_method_handler(lambda request, context: finished.wait() and b"")
+
+finished, server = threading.Event(), grpc.server(ThreadPoolExecutor(4), [Silent()])
+port = server.add_insecure_port("127.0.0.1:0")
+server.start()
+freeze = {"freezegun": freezegun.freeze_time, "time-machine": time_machine.travel}[sys.argv[1]]
+
+with amends.SyncSagaClient(f"127.0.0.1:{port}", call_timeout=datetime.timedelta(seconds=3)) as client:
+    with freeze(datetime.datetime.now(datetime.UTC), tick=sys.argv[2] == "ticking") as clock:
+        # Setting up takes time, by which the clock would be behind.
+        clock.move_to(datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=1))
+        try:
+            client.get("order-1")
+        except amends.AmendsError as error:
+            print(type(error).__name__, error)
+finished.set()
+"""
+libraries = pytest.mark.parametrize("library", ["freezegun", "time-machine"])
 
 
-@pytest.mark.parametrize("library", ["freezegun", "time-machine"])
-def test_rehearsal_works_and_real_client_names_the_library(library, tmp_path):
-    (tmp_path / "app.py").write_text(PROGRAM)
-    command = [sys.executable, "app.py", library]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+def output_of(program, folder, *arguments):
+    (folder / "app.py").write_text(program)
+    command = [sys.executable, "app.py", *arguments]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    rehearsed, refused = done.stdout.splitlines()
+    return done.stdout
+
+
+@libraries
+@pytest.mark.parametrize("mode", ["ticking", "stopped"])
+def test_real_timeout_is_not_blamed_on_a_clock_that_is_not_behind(library, mode, tmp_path):
+    output = output_of(SILENT_COORDINATOR, tmp_path, library, mode)
+    assert output.startswith("CoordinatorUnavailableError")
+    assert "did not answer in time" in output
+
+
+@libraries
+def test_rehearsal_works_and_real_client_names_the_library(library, tmp_path):
+    rehearsed, refused = output_of(PROGRAM, tmp_path, library).splitlines()
     assert rehearsed == "Year(number=2020)"
     assert refused.startswith(f"{library} has replaced the clock")
