@@ -413,6 +413,8 @@ _ADVICE = {
     "UNAUTHENTICATED": "Pass a valid token or certificate as credentials=Credentials(...).",
     "INVALID_REQUEST": "Correct the named fields.",
     "INVALID_PAYLOAD": "Correct the payload and send it again. Nothing was stored.",
+    "BUILDER_UNAVAILABLE": "Nothing was stored. Send it again when the service is back. If a validator raised, the "
+    "same payload may fail again: raise ValueError to refuse a payload.",
     "INVALID_DEFINITION": "Correct the saga at the named paths and start it again.",
     "TOO_MANY_WATCHERS": "Use `SagaHandle.wait`, or watch fewer sagas at once.",
     "NO_ANSWER": "The request may have taken effect. It is safe to retry.",

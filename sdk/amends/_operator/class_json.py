@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
-from amends._operator.json_input import InvalidFieldError, WrittenFloat, check_json
+from amends._operator.json_input import InvalidFieldError, WrittenFloat, check_json, check_value
 from amends._shared.payloads.json import escaped
 from amends._shared.payloads.marks import add_marks, marks_of
 from amends._shared.payloads.reading import has_value
@@ -153,6 +153,15 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
         if declared.validator == PayloadField.VALIDATOR_CHANGES and not is_built.get():
             raise InvalidFieldError(path, "expected a string; to send a number, declare Saga(..., built_by=service)")
         return value.text if isinstance(value, WrittenFloat) else str(value)
+    if declared.validator == PayloadField.VALIDATOR_CHANGES and is_built.get() and not payload_form(field.message_type):
+        assert field.containing_type is not None
+        try:
+            check_value(value, field, field.containing_type.file.pool, path)
+            if isinstance(value, str):
+                parsed(value, rule)
+        except (InvalidFieldError, ValueError) as error:
+            advice = "Validators run only on JSON of the field's type: convert the value first, or make the field a str"
+            raise InvalidFieldError(path, f"{error.args[-1]}. {advice}") from error
     return value if field.message_type is None else proto_json(value, field.message_type, path)
 
 

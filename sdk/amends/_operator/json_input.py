@@ -193,21 +193,23 @@ def _check_fields(value: Json, kind: Descriptor, pool: DescriptorPool, parent: s
     return checked
 
 
-def _check_field(value: Json, field: FieldDescriptor, pool: DescriptorPool, path: str) -> Json:
-    def check(item: Json, one: FieldDescriptor, place: str) -> Json:
-        kind = one.message_type
-        return _check_scalar(item, one, place) if kind is None else _check_message(item, kind, pool, place)
+def check_value(value: Json, field: FieldDescriptor, pool: DescriptorPool, path: str) -> Json:
+    """Like `check_json`, for a singular field or for one item of a repeated field."""
+    kind = field.message_type
+    return _check_scalar(value, field, path) if kind is None else _check_message(value, kind, pool, path)
 
+
+def _check_field(value: Json, field: FieldDescriptor, pool: DescriptorPool, path: str) -> Json:
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
         _expect(isinstance(value, dict), "an object", value, path)
         if field.message_type.fields_by_name["key"].type not in (field.TYPE_STRING, field.TYPE_BOOL):
             _check_integer_keys(value, field.message_type.fields_by_name["key"], path)
         entry = field.message_type.fields_by_name["value"]
-        return {key: check(item, entry, f"{path}[{key}]") for key, item in value.items()}
+        return {key: check_value(item, entry, pool, f"{path}[{key}]") for key, item in value.items()}
     if field.is_repeated:
         _expect(isinstance(value, list), "an array", value, path)
-        return [check(item, field, f"{path}[{index}]") for index, item in enumerate(value)]
-    return check(value, field, path)
+        return [check_value(item, field, pool, f"{path}[{index}]") for index, item in enumerate(value)]
+    return check_value(value, field, pool, path)
 
 
 def _check_integer_keys(value: Json, field: FieldDescriptor, path: str) -> None:

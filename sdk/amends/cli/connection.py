@@ -162,3 +162,5 @@ def _explain(error: CoordinatorError, address: str, source: str) -> Iterator[str
             yield f"  {cut(field.path)}: {cut(field.description, 512)}"
     if error.reason in ADVICE:
         yield ADVICE[error.reason]
+    elif error.reason == "BUILDER_UNAVAILABLE":
+        yield error.what_to_do

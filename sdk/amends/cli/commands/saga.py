@@ -90,8 +90,9 @@ async def _start(address: str, request: StartSagaRequest, *, wait: bool) -> int:
         try:
             response = await api.start(request, {}, waits=wait)
         except CoordinatorUnavailableError as error:
-            doubt = "" if error.reason == "BUILDER_UNAVAILABLE" else "The saga may have started. "
-            advice = f"{doubt}It is safe to repeat the command with --id {shlex.quote(saga_id)}"
+            if error.reason == "BUILDER_UNAVAILABLE":
+                raise
+            advice = f"The saga may have started. It is safe to repeat the command with --id {shlex.quote(saga_id)}"
             raise CommandError(error.message, advice) from error
         status = "started" if response.started else "already exists"
         typer.echo(f"saga {cut(saga_id)} {status}: {saga_state(response.saga)}")

@@ -6,7 +6,7 @@ import logging
 import sys
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, make_dataclass
-from datetime import timedelta
+from datetime import date, timedelta
 from decimal import Decimal
 from functools import partial, wraps
 from itertools import count
@@ -18,7 +18,7 @@ import grpc
 import pytest
 from google.protobuf.any_pb2 import Any
 from google.protobuf.json_format import ParseDict
-from pydantic import AfterValidator, BaseModel, Field, field_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, field_validator
 from sqlalchemy.orm import sessionmaker
 
 from amends import (
@@ -532,6 +532,42 @@ async def test_refusals_of_an_undeclared_saga_name_the_declaration(shop):
     saga.step("note", note(Note("")))
     with pytest.raises(CommandError, match="built_by=service"):
         pack_payload(saga.definition(), {"price": 5})
+
+
+class Converted(BaseModel):
+    cents: Annotated[int, BeforeValidator(lambda value: str(value).lstrip("$"))] = 0
+    days: Annotated[list[date], BeforeValidator(list)] = []
+
+
+@pytest.mark.parametrize("value", [{"cents": "$5"}, {"days": ["1 May"]}], ids=["int", "date"])
+def test_json_of_another_type_is_refused_with_the_reason(shop, value):
+    saga = Saga("converted", input=Converted, built_by=shop.service)
+    saga.step("note", shop.step("note", Note)(Note("")))
+    assert pack_payload(saga.definition(), {"cents": 5, "days": ["2027-05-01"]}).value
+    with pytest.raises(CommandError, match=r"expected a .*\. Validators run only on JSON of the field's type"):
+        pack_payload(saga.definition(), value)
+
+
+@dataclass
+class Limited:
+    amount: int
+
+    def __post_init__(self):
+        if self.amount > 100:
+            raise RuntimeError("over the limit")
+
+
+@rehearsed
+async def test_unexpected_exception_of_a_validator_stores_nothing_and_may_recur(shop, monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", timedelta(seconds=10))
+    saga = Saga("limited", input=Limited, built_by=shop.service)
+    saga.step("keep", shop.step("keep", Limited)(saga.input))
+    async with shop.running(saga) as rehearsal:
+        with pytest.raises(CoordinatorUnavailableError, match="raised RuntimeError") as raised:
+            await rehearsal.client.start(saga, saga.input_type(amount=5000), saga_id="s")
+        await shop.play("s", {"amount": 1})
+    assert "the same payload may fail again: raise ValueError" in raised.value.what_to_do
+    assert shop.seen == [Limited(1)]
 
 
 def test_registration_is_idempotent_and_marks_the_definition_for_older_nodes(shop):
