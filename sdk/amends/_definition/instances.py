@@ -132,9 +132,8 @@ def _is_unlike(value: object, samples: list[Any]) -> bool:
     versions = set(map(_uuid_version, samples))
     if len(versions) == 1 and None not in versions:
         return _uuid_version(value) not in versions
-    shortest, *_, longest = sorted(len(str(each)) for each in samples)
-    has_other_length = not shortest - LENGTH_MARGIN < len(str(value)) < longest + LENGTH_MARGIN
-    return isinstance(value, str) and shortest == longest and has_other_length
+    length, *others = {len(str(each)) for each in samples}
+    return isinstance(value, str) and not others and abs(len(str(value)) - length) >= LENGTH_MARGIN
 
 
 def _uuid_version(value: object) -> int | None:

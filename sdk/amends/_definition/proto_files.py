@@ -97,9 +97,8 @@ def _in_own_pool(content: bytes, moved: FileDescriptor) -> FileDescriptor:
 def method_messages(name: str) -> tuple[type[Message], type[Message]]:
     """Return the request and response classes of "package.Service/Method", or raise `KeyError`."""
     service, _, rpc = name.partition("/")
-    method = (_latest_services.get(service) or descriptor_pool.Default().FindServiceByName(service)).methods_by_name[
-        rpc
-    ]
+    found = _latest_services.get(service) or descriptor_pool.Default().FindServiceByName(service)
+    method = found.methods_by_name[rpc]
     return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
 
 

@@ -30,7 +30,7 @@ from amends._shared.modules import is_existing_file, is_path, module_name, searc
 from amends.cli.commands.definition_files import read_definition
 from amends.errors import DefinitionError, WrongMessageError
 from amends.participant._dispatch.functions import services_in
-from amends.participant._dispatch.services import ServedService, described_services, services_of_class
+from amends.participant._dispatch.services import ServedService, function_services, services_of_class
 from amends.participant._dry_import import ImportStopped
 from amends.v1.saga_definition_pb2 import SagaDefinition
 
@@ -92,7 +92,7 @@ def _services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
     found: list[ServedService] = []
     for value in (each for module in modules for each in list(getattr(module, "__dict__", {}).values())):
         if type(value) is Service and value.steps:
-            found += described_services([value])
+            found += function_services([value])
         elif issubclass(type(value), type):
             found += services_of_class(cast("type", value))
     return [each for each in found if not each.name.startswith(("grpc.", "amends."))]

@@ -41,23 +41,10 @@ class ServedMethod:
     ignore_database_writes: bool = False
 
 
-def with_limits(
-    behaviour: Callable[[Any, Any], Any], limits: tuple[Limit, ...], *, ignore_database_writes: bool = False
-) -> Callable[[Any, Any], Any]:
-    """Attach options to one of our own handlers. On an application's server, an interceptor sees nothing else."""
-    vars(behaviour).update(amends_limits=limits, ignore_database_writes=ignore_database_writes)
-    return behaviour
-
-
-def with_messages(behaviour: Callable[[Any, Any], Any], request: type[Message], response: type[Message]) -> None:
-    """Attach its message classes to one of our own handlers, because a process may have two versions of its service."""
-    vars(behaviour)["amends_messages"] = request, response
-
-
 def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedMethod:
     """Describe the method at "/package.Service/Method". Raises `KeyError` if no imported `_pb2` module defines it."""
-    name = path.removeprefix("/")
-    request, response = getattr(behaviour, "__dict__", {}).get("amends_messages") or _messages(name)
+    name, attached = path.removeprefix("/"), getattr(behaviour, "__dict__", {})
+    request, response = attached.get("amends_messages") or _messages(name)
     servicer_or_function = getattr(behaviour, "__self__", behaviour)
     return ServedMethod(
         name=name,
@@ -65,7 +52,7 @@ def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedM
         sync=not inspect.iscoroutinefunction(inspect.unwrap(behaviour)),
         request=request,
         response=response,
-        limits=getattr(behaviour, "__dict__", {}).get("amends_limits", ()),
+        limits=attached.get("amends_limits", ()),
         ignore_database_writes=getattr(servicer_or_function, "ignore_database_writes", False) is True,
     )
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import inspect
-import logging
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from concurrent import futures
@@ -40,9 +39,8 @@ from amends._shared.payloads.marks import (
     with_accepted_request,
 )
 from amends.errors import UnreadablePayloadError, WrongMessageError
-from amends.participant._dispatch.call import with_limits, with_messages
 from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier
-from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
+from amends.participant._dispatch.stored_responses import StoredResponses, fail, relies_on_row
 from amends.participant.context import Direction, StepKind, current_step_or_none
 from amends.participant.errors import InvalidParticipantError, Rejected
 
@@ -54,8 +52,6 @@ if TYPE_CHECKING:
     from amends.participant._dispatch.handler_contexts import HandlerContext
 
     Behaviour = Callable[[Any, Any], Any]
-
-log = logging.getLogger("amends.participant")
 
 ACCEPTED_LIMIT_BYTES = 256 << 10
 """A larger request does not go back with the response, which it could push past the payload limit."""
@@ -91,18 +87,18 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
     declared = declared_barrier(service, instance)
     ignores_writes = service.ignore_database_writes or (declared is not None and declared.has_database)
     behaviours = {
-        prefix + rpc: with_limits(behaviour, step.limits, ignore_database_writes=ignores_writes)
+        prefix + rpc: (behaviour, step.limits)
         for step in steps
         for prefix, behaviour in _behaviours(step, declared)
         for rpc in step.rpcs
     }
     for method in served_methods(service):
-        request, response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
-        with_messages(behaviours[method.name], request, response)
+        behaviour, limits = behaviours[method.name]
+        request, response = messages = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+        # `served_method` reads these. An interceptor sees only the handler, and a service may have two versions.
+        vars(behaviour).update(amends_limits=limits, amends_messages=messages, ignore_database_writes=ignores_writes)
         handler: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
-            behaviours[method.name],
-            request_deserializer=request.FromString,
-            response_serializer=response.SerializeToString,
+            behaviour, request_deserializer=request.FromString, response_serializer=response.SerializeToString
         )
         yield from ((f"/{each.full_name}/{method.name}", handler) for each in service.descriptors)
 
@@ -278,9 +274,7 @@ def _finish(
         return respond(result)
     except WrongMessageError as error:  # Its text names fields and types, but never a value.
         text = f"{function.__name__} did not return a valid result: {error}"
-    log.error("%s", text)
-    context.set_code(grpc.StatusCode.INTERNAL)
-    context.set_details(text)
+    fail(context, grpc.StatusCode.INTERNAL, text)
     return None
 
 

@@ -40,7 +40,7 @@ def read_servicer(servicer: object) -> list[ServedService]:
         InvalidParticipantError: it has no generated base class, lacks a method, or has an invalid annotation.
     """
     if isinstance(servicer, Service):
-        return _function_services([servicer], service_handler(servicer))
+        return function_services([servicer], servicer)
     if isinstance(servicer, FunctionStep):
         whole = f"its Service, {servicer.service.name}"
         whole = "an instance of its class" if isinstance(servicer, MethodStep) else whole
@@ -53,7 +53,7 @@ def read_servicer(servicer: object) -> list[ServedService]:
         )
     served: dict[str, ServedService] = {}
     if services := services_in(type(servicer)):
-        served = {each.name: each for each in _function_services(services, service_handler(servicer))}
+        served = {each.name: each for each in function_services(services, servicer)}
     for base, register in _generated_bases(type(servicer)):
         service = _register(servicer, base, register)
         _check_handlers(servicer, base, service)
@@ -71,15 +71,12 @@ def read_servicer(servicer: object) -> list[ServedService]:
 def services_of_class(cls: type) -> list[ServedService]:
     """Return the services of a servicer class, to describe them. A generated class itself has none."""
     generated = [_register(cls, base, register) for base, register in _generated_bases(cls) if base is not cls]
-    return generated + described_services(services_in(cls))
+    return generated + function_services(services_in(cls))
 
 
-def described_services(services: Iterable[Service]) -> list[ServedService]:
-    """Return services without their handlers, which may need an instance or a database."""
-    return _function_services(services, ServiceHandler("", {}))
-
-
-def _function_services(services: Iterable[Service], handlers: grpc.GenericRpcHandler) -> list[ServedService]:
+def function_services(services: Iterable[Service], servicer: object = None) -> list[ServedService]:
+    """Return services with a servicer's handlers. To only describe them, leave it out: it may need a database."""
+    handlers = ServiceHandler("", {}) if servicer is None else service_handler(servicer)
     return [ServedService(descriptor=each, handlers=handlers) for service in services for each in service.descriptors]
 
 
