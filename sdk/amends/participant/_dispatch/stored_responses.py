@@ -38,7 +38,6 @@ from amends.participant.context import (
     ActionTarget,
     Direction,
     StepContext,
-    StoredAction,
     by_key,
     current_step,
     step_context,
@@ -187,11 +186,9 @@ class StoredResponses:
         state.restarts_with_action = state.forbids_remote_writes = state.marks_attached = True
         request = _with_marks(_copy(both), step).action_request
         with suppress(Decided, NotDone, Exception), step_context(replay):  # The compensation runs in any case.
-            result = self.action(self._replay)(request, context)
-            response = await result if inspect.iscoroutine(result) else result
-            # The action took a path without its barrier, so this response is the one to undo.
-            method = f"{self._step.service.name}/{self._step.rpc}"
-            step.state.stored_action = StoredAction(method, response.SerializeToString())
+            # A result is dropped: an action that sees its own work may return early, with another response.
+            if inspect.iscoroutine(result := self.action(self._replay)(request, context)):
+                await result
 
     async def _read_action(self, step: StepContext) -> bool | None:
         """Set the step's `stored_action` if there is one. Return whether the action has not happened and never will.

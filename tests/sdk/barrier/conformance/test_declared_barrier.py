@@ -224,6 +224,26 @@ async def test_replay_never_runs_the_block(sessions):
     assert (held, UNDONE) == ([], [])
 
 
+async def test_early_return_of_a_replay_does_not_replace_the_stored_response(sessions):
+    service, held = Service("undeclared.Early"), []
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        if held:
+            return Held(0, "already held")
+        with barrier.transaction(sessions):
+            held.append(request)
+            return Held(7)
+
+    @hold.compensate
+    def release(request: Seat, held: Held | None) -> None:
+        with barrier.transaction(sessions):
+            UNDONE.append(held)
+
+    assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
+    assert [Held(7)] == UNDONE
+
+
 async def test_action_without_a_barrier_is_not_replayed():
     service, held = Service("undeclared.Plain"), []
 
