@@ -247,7 +247,7 @@ class StoredResponses:
     def _advice(self) -> str:
         return (
             f'declare Service("{self._step.service.name}", barrier=sessions), or barrier=amends.django.Database(), or '
-            "barrier=False if it has none"
+            "barrier=False if it has none. A declared database also makes the promise of ignore_database_writes"
         )
 
 
