@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
 from typing import Any, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
@@ -47,7 +48,8 @@ class AsyncTransaction(AsyncSessionBlock):
     """The context manager for an async handler."""
 
     async def __aenter__(self) -> AsyncSession:
-        await self.open("barrier.transaction", GuardedTransaction)
+        work = await self.open("barrier.transaction", GuardedTransaction)
+        work.call.step.state.after_flush = lambda then: self.store.run(partial(work.after_flush, then))
         return self.store.session
 
     @property
@@ -60,7 +62,8 @@ class SyncTransaction(SyncSessionBlock):
     """The context manager for a sync handler."""
 
     def __enter__(self) -> Session:
-        self.open("barrier.transaction", GuardedTransaction)
+        work = self.open("barrier.transaction", GuardedTransaction)
+        work.call.step.state.after_flush = lambda then: work.after_flush(then, self.store)
         return self.store.session
 
     @property

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple, NewType, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, TypeVar, cast
 
 from amends._definition.proto_files import method_messages
 from amends._shared import headers
@@ -127,6 +127,7 @@ class CallState:
     action_reader: ActionReader | None = None  # set by a barrier
     restarts_with_action: bool = False  # a barrier that finds the action's response must exit the handler
     in_barrier_transaction: bool = False
+    after_flush: Callable[[Callable[[], Any]], Any] | None = None  # flushes the barrier's session, then runs a function
     forbids_remote_writes: bool = False  # a rollback of the barrier's transaction would hide them
     needs_row: Callable[[], bool] | None = None  # whether a remote write without a barrier row could be forgotten
     marks_attached: bool = False

@@ -116,7 +116,8 @@ class PayloadClass:
         if ours != theirs and self.cls not in kind.__mro__:
             raise TypeError(f"{name} was defined again with other fields: run the code that uses it again")
         if dropped := ", ".join(sorted(theirs - ours)):
-            _warn_of_dropped_fields(kind, name, dropped)
+            advice = "To keep them, declare the subclass, or a union of both classes in a field"
+            warn_once(f"{kind.__name__} is sent as {name}, without its fields {dropped}. {advice}")
 
     def default_fields(self, instance: Any) -> Collection[str]:
         """Return the fields that the constructor was not given, if the object records them."""
@@ -352,9 +353,9 @@ def _field_names(cls: Any) -> set[str]:
 
 
 @cache
-def _warn_of_dropped_fields(subclass: type, base: str, dropped: str) -> None:
-    advice = "To keep them, declare the subclass, or a union of both classes in a field"
-    log.warning("%s is sent as %s, without its fields %s. %s", subclass.__name__, base, dropped, advice)
+def warn_once(text: str) -> None:
+    """Log a warning about a payload class, unless this process already has."""
+    log.warning("%s", text)
 
 
 def _is_handwritten(cls: type, name: str) -> bool:

@@ -324,6 +324,12 @@ class Codec:
         return found.is_default(found.decode(getattr(message, name), Reading.RESULT, Holder.PLAIN))
 
     @cached_property
+    def holds_rows(self) -> bool:
+        """Whether SQLAlchemy maps this class or one inside it."""
+        inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
+        return hasattr(self.kind.cls, "__mapper__") or any(each.holds_rows for each in inner)
+
+    @cached_property
     def holds_secrets(self) -> bool:
         return any(
             each.declared.redacted or each.item.secret or (isinstance(each.item, Codec) and each.item.holds_secrets)

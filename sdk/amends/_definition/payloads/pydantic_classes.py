@@ -26,6 +26,7 @@ from amends._definition.payloads.classes import (
     Values,
     mutable_classes,
     new_instance,
+    warn_once,
 )
 from amends._definition.payloads.value_types import BUILTIN, JSON, ValueType
 from amends._inference.code_analysis import only_checks, varies
@@ -169,6 +170,9 @@ class Model(_Pydantic):
                 _load_column(instance, each.name)
             if each.name not in vars(instance):
                 raise ValueError(f"{each.name} has no value")
+        for related in instance.__mapper__.relationships if hasattr(self.cls, "__mapper__") else ():
+            if related.key in vars(instance) and vars(instance)[related.key]:
+                warn_once(f"{self.cls.__name__} is sent without its relationship {related.key}: send those rows apart")
         return {each.name: vars(instance)[each.name] for each in self.fields}
 
     def default_fields(self, instance: Any) -> Collection[str]:

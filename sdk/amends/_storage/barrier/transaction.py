@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from amends._storage.barrier import claims
 from amends._storage.barrier.claims import Claim
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError
@@ -34,6 +36,12 @@ class GuardedTransaction(GuardedWork):
         if claim.rule is Rule.RUN and claim.row is not None and claim.row.state is RowState.DONE:  # the action's row
             self.call.step.state.stored_action = StoredAction(claim.row.method, claim.row.response or b"")
         return claims.prepare_reply(store, claim, self.call)
+
+    def after_flush(self, then: Callable[[], object], store: Store) -> object:
+        """Give the handler's new rows their generated values, and call `then`."""
+        if self.block_error is None:
+            store.flush()
+        return then()
 
     def finish(self, store: Store, response: bytes, abort_reason: bytes | None) -> Verdict:
         """Commit the handler's work together with its response."""

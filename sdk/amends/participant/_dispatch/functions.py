@@ -132,7 +132,8 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     """Yield each handler of a step, with the prefix of its method's name."""
     needs_row = cache(partial(relies_on_row, step)) if declared is None else lambda: declared.has_database
     calls = _Calls(step, needs_row)
-    behaviours = {"": _adapt(step.function, calls.action)}
+    returns_rows = (codec := codec_of(step.response)) is not None and codec.holds_rows
+    behaviours = {"": _adapt(step.function, calls.action, returns_rows=returns_rows)}
     if step.lookup_function:
         behaviours[LOOKUP] = _adapt(step.lookup_function, calls.lookup)
     if step.compensation_function:
@@ -242,22 +243,33 @@ class _Calls:
                 )
 
 
-def _adapt(function: Callable[..., Any], prepare: Callable[[Message], _Invocation]) -> Behaviour:
+def _adapt(
+    function: Callable[..., Any], prepare: Callable[[Message], _Invocation], *, returns_rows: bool = False
+) -> Behaviour:
+    """With `returns_rows`, the barrier's session is flushed before the result is encoded, so a new row has its id."""
+
     async def run_async(message: Message, context: HandlerContext) -> Message | None:
         arguments, respond = prepare(_with_marks(message))
         with unused_calls() as unused:
             result = await function(*arguments)
-        return _finish(function, result, respond, unused, context)
+        finish = partial(_finish, function, result, respond, unused, context)
+        return await flushed(finish) if returns_rows and (flushed := _after_flush()) else finish()
 
     @wraps(function)
     def run_sync(message: Message, context: HandlerContext) -> object:
         arguments, respond = prepare(_with_marks(message))
         with unused_calls() as unused:
             result = function(*arguments)
-        # The dispatcher reports an awaitable.
-        return result if inspect.isawaitable(result) else _finish(function, result, respond, unused, context)
+        if inspect.isawaitable(result):
+            return result  # The dispatcher reports it.
+        finish = partial(_finish, function, result, respond, unused, context)
+        return flushed(finish) if returns_rows and (flushed := _after_flush()) else finish()
 
     return run_async if any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))) else run_sync
+
+
+def _after_flush() -> Callable[[Callable[[], Message | None]], Any] | None:
+    return None if (step := current_step_or_none()) is None else step.state.after_flush
 
 
 def _finish(

@@ -1,8 +1,11 @@
 """A SQLModel row is a payload that a step can add to its session."""
 
 import pytest
+from sqlalchemy import NullPool
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
 
-from amends import Saga, WrongMessageError
+from amends import Saga, WrongMessageError, barrier
 from amends._definition.payloads import to_message
 from tests.sdk.definition.functions.stage import Cli, Stage, state
 
@@ -52,6 +55,36 @@ def test_row_can_be_added_and_then_merged(given, engine):
         assert [each.model_dump() for each in session.exec(sqlmodel.select(Guest))] == [
             {"id": 1, "name": "Ada", "nights": 2}
         ]
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_row_that_is_returned_from_a_barrier_has_its_id(engine, kind):
+    barrier.TABLES.create_all(engine)
+    async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"), poolclass=NullPool)
+
+    def add(guest: Guest) -> Guest:
+        with barrier.transaction(sessionmaker(engine)) as session:
+            session.add(guest)
+        return guest
+
+    async def add_async(guest: Guest) -> Guest:
+        async with barrier.transaction(async_sessionmaker(async_engine)) as session:
+            session.add(guest)
+        return guest
+
+    stage, saga = Stage(), Saga("guest", input=Guest)
+    added = saga.pivot("add", stage.service.step(add if kind == "sync" else add_async)(saga.input))
+    saga.retriable("greet", stage.step("greet", Guest)(added.response))
+    assert state(stage.play(saga, Guest(name="Ada"))) == "COMMITTED"
+    assert [guest.id for _, guest in stage.calls] == [1]
+
+
+def test_dropped_relationship_is_logged_once(caplog):
+    to_message(Guest, Guest(name="Ada", stays=[]))
+    assert caplog.messages == []
+    for _ in range(2):
+        to_message(Guest, Guest(name="Ada", stays=[Stay(guest_id=1)]))
+    assert caplog.messages == ["Guest is sent without its relationship stays: send those rows apart"]
 
 
 def test_expired_row_is_loaded_while_its_session_is_open(engine):
