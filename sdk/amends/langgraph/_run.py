@@ -30,7 +30,7 @@ from amends.errors import (
     WaitTimeoutError,
 )
 from amends.langgraph._resumes.invocation import Invocation
-from amends.langgraph._saga import CONFIG_KEY, CURRENT, GraphSaga, find_saga
+from amends.langgraph._saga import CONFIG_KEY, CURRENT, GraphSaga, find_saga, valid_step_name
 from amends.langgraph._tasks.rollback_reasons import UNKNOWN, dropped_error
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.checkpoints import TAKEN_OVER, checkpoint_of
@@ -137,7 +137,8 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         metadata=metadata,
     )
     async with invocation.turn(client, wait_timeout), GraphSaga(attached, invocation.thread) as saga:
-        ending = _Ending(sorted({*required_steps, *await invocation.remembered(REQUIRED_KEY)}), pivot, then)
+        required = map(valid_step_name, [*required_steps, *await invocation.remembered(REQUIRED_KEY)])
+        ending = _Ending(sorted(set(required)), pivot, then)
         return await _run(client, saga, invocation, ending)
 
 

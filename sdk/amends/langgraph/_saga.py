@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import re
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
@@ -28,6 +30,14 @@ if TYPE_CHECKING:
     from amends.v1.saga_pb2 import Saga
 
 FAILURE_NOTE, LAST_STEP_NOTE, CONFIG_KEY = "amends_failure", "amends_last_step", "__amends_saga"
+
+
+def valid_step_name(name: str) -> str:
+    """Return a valid step name as it is, and convert any other. A digest keeps different names apart."""
+    if not isinstance(cast("object", name), str) or re.fullmatch("[a-z][a-z0-9_]{0,63}", name):
+        return name  # The request refuses another type, and the saga remembers that error.
+    words = re.sub("[^a-z0-9]+", "_", name.lower()).lstrip("_0123456789") or "step"
+    return f"{words[:47]}_{hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:16]}"
 
 
 class GraphSaga(AttachedSaga):
@@ -74,10 +84,10 @@ class GraphSaga(AttachedSaga):
         return dropped_error(dropped) if dropped else None
 
     def call(self, name: str, *args: Any, **options: Any) -> Any:
-        return self._required(name, partial(self._call, name, *args, **options))
+        return self._required(name, partial(self._call, valid_step_name(name), *args, **options))
 
     def on_compensated(self, name: str, *args: Any, **options: Any) -> Any:
-        return self._required(name, partial(super().on_compensated, name, *args, **options))
+        return self._required(name, partial(super().on_compensated, valid_step_name(name), *args, **options))
 
     def abort(self, reason: str = "") -> Any:
         return self._required("abort()", partial(super().abort, reason))
