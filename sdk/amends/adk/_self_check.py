@@ -29,6 +29,7 @@ from google.adk.tools.base_tool import BaseTool
 from google.adk.tools.exit_loop_tool import exit_loop
 from google.genai import types
 
+from amends._shared.versions import warn_if_untested
 from amends.adk import _internals as adk
 from amends.errors import AmendsError
 
@@ -59,8 +60,7 @@ def check_adk() -> None:
         raise AmendsError(f"{refusal}: {_ADVICE}") from error
     if failed := [name for name, is_right in results.items() if not is_right]:
         raise AmendsError(f"{refusal} ({', '.join(failed)}): {_ADVICE}")
-    if version.split(".")[:2] != TESTED_VERSION.split("."):
-        log.warning("amends.adk is tested with google-adk %s, not %s. Its self-check passed", TESTED_VERSION, version)
+    warn_if_untested(log, "google-adk", version, TESTED_VERSION)
 
 
 class _Model(BaseLlm):

@@ -1,7 +1,8 @@
 """LangGraph graphs that roll back. Needs the `langgraph` extra.
 
 `_run` runs a graph, and `_saga` is the saga that its nodes use. `_resumes` checks a start, a resume or an edit first.
-`_tasks` follows the running tasks, and `_thread` uses the checkpointer. `_internals` has LangGraph's private names.
+`_tasks` follows the running tasks, and `_thread` uses the checkpointer. `_internals` has LangGraph's private names,
+and `_self_check` tests them.
 """
 
 from __future__ import annotations

@@ -2,18 +2,14 @@
 
 The public API does not report which question gets an answer, an `interrupt()` whose exception is caught, a `@task` call
 that gets a stored result, or the nodes that a checkpoint waits for. Nor does it control which calls resume.
-`is_supported` tests these names on a real graph, so that a LangGraph release that changes one is refused before it can
-commit a saga wrongly. The names that check an edit need no test, because a change to them refuses the edit.
-`is_supported` does not test `MANAGED_KEYS`, `OUT_OF_STEPS_REPLY`, `RETRY_TAG` or the functions that read a traceback.
+`_self_check` tests all of it on real graphs.
 """
 
 from __future__ import annotations
 
-import asyncio
 import re
 import threading
-from contextlib import contextmanager, suppress
-from contextvars import Context
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import fields, is_dataclass
 from inspect import currentframe
@@ -23,21 +19,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID, uuid5
 
 import langgraph.types
-from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AIMessage
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
-from langgraph.cache.memory import InMemoryCache
 from langgraph.channels import BinaryOperatorAggregate, LastValue
-from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_config
-from langgraph.func import task
-from langgraph.graph import START, StateGraph
+from langgraph.graph import START
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
-from langgraph.types import CachePolicy, Command, Interrupt, Send, interrupt
+from langgraph.types import Interrupt, Send, interrupt
 from pydantic import BaseModel
 
 if TYPE_CHECKING:
@@ -412,73 +404,3 @@ def command_writes(checkpoint: CheckpointTuple | None) -> list[str]:
     """Return the channels to which `Command` inputs have written."""
     writes = (checkpoint.pending_writes if checkpoint else None) or ()
     return [channel for task_id, channel, _ in writes if task_id == COMMAND_TASK]
-
-
-_supported = False
-
-
-async def is_supported() -> bool:
-    """Whether the installed LangGraph behaves as this module expects. A success is remembered."""
-    global _supported  # noqa: PLW0603 - `functools.cache` cannot cache a coroutine
-    if not _supported:
-        with suppress(Exception):
-            # A new context has none of the caller's callbacks.
-            _supported = all([await asyncio.create_task(each(), context=Context()) for each in (_probe, _probe_resume)])
-    return _supported
-
-
-async def _probe() -> bool:
-    answers: dict[object, object] = {"first": "yes", "second": Unanswered(7)}
-    calls, seen = list[object](), list[object]()
-
-    async def called(_: int) -> None:
-        seen.append(is_call(get_config().get("metadata", {})))
-
-    async def first(_state: object) -> None:
-        for _ in range(2):
-            await cast("Any", task)(cache_policy=CachePolicy())(called)(1)
-
-    async def second(_: object) -> None:
-        seen.extend([*(skip_calls(get_config(), c, 3) for c in (SUBGRAPH_COUNTER, CALL_COUNTER)), interrupt("first")])
-        interrupt("second")
-
-    async def last(_: object) -> None:
-        """Wait behind a join and a `Send`."""
-
-    def route(_: object) -> list[object]:
-        return ["second", Send("last", {})]
-
-    builder: Any = StateGraph(cast("Any", dict))
-    builder.add_node(first).add_node(second).add_node(last).add_edge(START, "first")
-    builder.add_conditional_edges("first", route).add_edge(["first", "second"], "last")
-    graph = builder.compile(saver := InMemorySaver(), cache=InMemoryCache[Any](), interrupt_after=["first"])
-    config: Any = {"configurable": {"thread_id": "1", **hooks(answers.get, lambda _, a: calls.append(a))}}
-    await graph.ainvoke({}, config)
-    (asked,) = (await graph.ainvoke(Command(goto="second"), config))[INTERRUPT_CHANNEL]
-    head = cast("CheckpointTuple", await saver.aget_tuple(config))
-    waiting = [("last", False, True), ("last", True, False), ("second", False, True)]
-    (paused,) = waiting_tasks(head)
-    stored = [value for _, channel, value in head.pending_writes or () if channel == RESUME_CHANNEL and value]
-    found = calls, seen, sorted(triggers(head).values()), len(command_writes(head)), asked.id, stored
-    return found == ([((1,), {})] * 2, [True, True, 3, 3, "yes"], waiting, 1, interrupt_id(f"second:{paused}", 7), [])
-
-
-async def _probe_resume() -> bool:
-    class Handler(BaseCallbackHandler):
-        run_inline = raise_error = True
-
-        def on_chain_start(self, serialized: Any, inputs: Any, **_: Any) -> None:
-            resume_only_own_call(starting_call(), "caller")
-
-    async def echo(state: object) -> object:
-        map_writes(get_config(), list)
-        return state if get_config().get("configurable", {})[DURABILITY_KEY] == "async" else None
-
-    def around(node: object) -> Any:
-        return cast("Any", StateGraph)(dict).add_node("node", node).add_edge(START, "node")
-
-    graph = around(around(echo).compile(checkpointer=True)).compile(interrupt_before=["node"])
-    config: Any = {"configurable": {"thread_id": "1", CHECKPOINTER_KEY: InMemorySaver()}, "callbacks": [Handler()]}
-    inputs = {"order": 1}, None, {"order": 2}, None
-    results = [await graph.ainvoke(given, config, durability="async") for given in inputs]
-    return bool(results[-1] == {"order": 2})

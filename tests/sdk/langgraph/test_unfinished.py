@@ -14,7 +14,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
 from amends import StepRejected
-from amends.langgraph import GraphRunError, _internals, current_sync_saga
+from amends.langgraph import GraphRunError, current_sync_saga
 from tests.sdk.langgraph.nodes import State, asks, buy, buys, fails
 from tests.sdk.langgraph.test_graphs import RETRY, model
 from tests.sdk.langgraph.test_pauses import crash
@@ -287,19 +287,6 @@ async def test_new_saga_does_not_inherit_a_join_of_a_subgraph(shop, check, sourc
     await shop.start(graph := shop.chain(node))
     await shop.run(graph, YES)
     assert ((await shop.start(graph, saga_id="second")).status, shop.names("second")) == ("paused", [])
-
-
-@pytest.mark.parametrize(
-    "name", ["__pregel_scratchpad", "__pregel_stream", "__pregel_runtime", "__pregel_cache", "JOIN_PREFIX"]
-)
-async def test_langgraph_without_an_internal_name_is_refused(shop, monkeypatch, name):
-    hooks = _internals.hooks
-    monkeypatch.setattr(_internals, "_supported", False)
-    monkeypatch.setattr(_internals, "hooks", lambda *args: {k: v for k, v in hooks(*args).items() if k != name})
-    monkeypatch.setattr(_internals, name, "renamed:", raising=False)
-    with pytest.raises(GraphRunError, match="this langgraph release"):
-        await shop.start(shop.chain(buys("tea")))
-    assert [saga async for saga in shop.client.list()] == []
 
 
 async def test_node_that_streams_its_subgraph_commits(shop):

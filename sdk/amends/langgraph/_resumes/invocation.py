@@ -25,11 +25,11 @@ from amends.langgraph._internals import (
     handler_questions,
     hooks,
     is_by_id,
-    is_supported,
     triggers,
 )
 from amends.langgraph._resumes.lease import Turn
 from amends.langgraph._resumes.state_edits import Edits
+from amends.langgraph._self_check import check_langgraph
 from amends.langgraph._tasks.callbacks import Tasks
 from amends.langgraph._tasks.questions import ACCEPTED_NOTE, QUESTION_NOTE
 from amends.langgraph._tasks.run_state import PASSED_NOTE
@@ -134,11 +134,7 @@ class Invocation:
     async def inspect(self, client: SagaClient) -> None:
         """Refuse a call that does not fit the thread. This comes before the saga is created."""
         thread, address, given = self.thread, self._merged.get("configurable", {}), self._input
-        if not await is_supported():
-            raise GraphRunError(
-                "amends.langgraph cannot follow the tasks of this langgraph release; upgrade amends, "
-                'or run: pip install "langgraph==1.3.6"'
-            )
+        await check_langgraph()
         if isinstance(given, Command) and cast("Any", given).goto:
             raise GraphRunError(
                 "a goto would not replace the waiting nodes, and could pass a breakpoint or drop a Send; "

@@ -1,0 +1,197 @@
+"""Tests `_internals` on real graphs, so that a changed LangGraph is refused before it commits a saga wrongly."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import warnings
+from contextvars import Context
+from typing import TYPE_CHECKING, Annotated, Any, TypedDict, cast
+
+import langgraph.prebuilt
+import langgraph.version
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AIMessage
+from langchain_core.runnables import RunnableLambda
+from langgraph.cache.memory import InMemoryCache
+from langgraph.channels import DeltaChannel
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.config import get_config
+from langgraph.func import task
+from langgraph.graph import START, StateGraph
+from langgraph.types import CachePolicy, Command, Send, interrupt
+
+from amends._shared.versions import warn_if_untested
+from amends.langgraph import _internals as lg
+from amends.langgraph._thread import GraphRunError
+
+if TYPE_CHECKING:
+    from langgraph.checkpoint.base import CheckpointTuple
+
+log = logging.getLogger("amends.langgraph")
+
+TESTED_VERSION = "1.3"
+_passed = False
+
+
+async def check_langgraph() -> None:
+    """Raise `GraphRunError` unless the installed LangGraph behaves as `_internals` expects. A success is remembered."""
+    global _passed  # noqa: PLW0603 - `functools.cache` cannot cache a coroutine
+    if _passed:
+        return
+    version = langgraph.version.__version__
+    refusal = GraphRunError(
+        f"amends.langgraph cannot follow langgraph {version}, which fails its self-check: "
+        f'upgrade amends, or run: pip install "langgraph=={TESTED_VERSION}.*"'
+    )
+    probes = _probe_tasks, _probe_resume, _probe_checkpoints, _probe_retry, _probe_agent
+    try:
+        # A new context has none of the caller's callbacks.
+        results = [await asyncio.create_task(each(), context=Context()) for each in probes]
+    except Exception as error:
+        raise refusal from error
+    if not all(results):
+        raise refusal
+    if not _passed:  # a concurrent call may have warned
+        warn_if_untested(log, "langgraph", version, TESTED_VERSION)
+    _passed = True
+
+
+async def _probe_tasks() -> bool:
+    answers: dict[object, object] = {"first": "yes", "second": lg.Unanswered(7)}
+    calls, seen = list[object](), list[object]()
+
+    async def called(_: int) -> None:
+        metadata = get_config().get("metadata", {})
+        seen.append(lg.is_call(metadata) and lg.slot_of(metadata).startswith("1 "))
+
+    async def first(_state: object) -> None:
+        for _ in range(2):
+            await cast("Any", task)(cache_policy=CachePolicy())(called)(1)
+
+    async def second(_: object) -> None:
+        seen.extend(lg.skip_calls(get_config(), each, 3) for each in (lg.SUBGRAPH_COUNTER, lg.CALL_COUNTER))
+        seen.append(interrupt("first"))
+        interrupt("second")
+
+    async def last(_: object) -> None:
+        """Wait behind a join and a `Send`."""
+
+    def route(_: object) -> list[object]:
+        return ["second", Send("last", {})]
+
+    builder: Any = StateGraph(cast("Any", dict))
+    builder.add_node(first).add_node(second).add_node(last).add_edge(START, "first")
+    builder.add_conditional_edges("first", route).add_edge(["first", "second"], "last")
+    graph = builder.compile(saver := InMemorySaver(), cache=InMemoryCache[Any](), interrupt_after=["first"])
+    config: Any = {"configurable": {"thread_id": "1", **lg.hooks(answers.get, lambda _, a: calls.append(a))}}
+    await graph.ainvoke({}, config)
+    (asked,) = (await graph.ainvoke(Command(goto="second"), config))[lg.INTERRUPT_CHANNEL]
+    head = cast("CheckpointTuple", await saver.aget_tuple(config))
+    waiting = [("last", False, True), ("last", True, False), ("second", False, True)]
+    (paused,) = lg.waiting_tasks(head)
+    stored = [value for _, channel, value in head.pending_writes or () if channel == lg.RESUME_CHANNEL and value]
+    found = calls, seen, sorted(lg.triggers(head).values()), len(lg.command_writes(head)), asked.id, stored
+    question = lg.interrupt_id(f"second:{paused}", 7)
+    expected: object = [((1,), {})] * 2, [True, True, 3, 3, "yes"], waiting, 1, question, []
+    return found == expected and lg.is_by_id({asked.id: True})
+
+
+async def _probe_resume() -> bool:
+    class Handler(BaseCallbackHandler):
+        run_inline = raise_error = True
+
+        def on_chain_start(self, serialized: Any, inputs: Any, **_: Any) -> None:
+            lg.resume_only_own_call(lg.starting_call(), "caller")
+
+    async def echo(state: object) -> object:
+        lg.map_writes(get_config(), list)
+        return state if get_config().get("configurable", {})[lg.DURABILITY_KEY] == "async" else None
+
+    def around(node: object) -> Any:
+        return cast("Any", StateGraph)(dict).add_node("node", node).add_edge(START, "node")
+
+    graph = around(around(echo).compile(checkpointer=True)).compile(interrupt_before=["node"])
+    config: Any = {"configurable": {"thread_id": "1", lg.CHECKPOINTER_KEY: InMemorySaver()}, "callbacks": [Handler()]}
+    inputs = {"order": 1}, None, {"order": 2}, None
+    results = [await graph.ainvoke(given, config, durability="async") for given in inputs]
+    return bool(results[-1] == {"order": 2})
+
+
+async def _probe_checkpoints() -> bool:
+    async def fail(_: object) -> None:
+        raise RuntimeError("self-check")
+
+    async def ask(_: object) -> None:
+        interrupt("handler")
+
+    async def empty(_: object) -> None:
+        """End without a write."""
+
+    state = cast("Any", TypedDict)("State", {"key": int, "delta": Annotated[list[int], DeltaChannel(max)]})
+    builder: Any = StateGraph(state)
+    builder.add_node(empty).add_node(fail, error_handler=ask).add_edge(START, "empty").add_edge(START, "fail")
+    graph, config = builder.compile(saver := InMemorySaver()), cast("Any", {"configurable": {"thread_id": "1"}})
+    await graph.ainvoke({"key": 1}, config)
+    paused, head = await graph.aget_state(config), cast("CheckpointTuple", await saver.aget_tuple(config))
+    await graph.aupdate_state(config, {"key": 2}, as_node=START)
+    edited = cast("CheckpointTuple", await saver.aget_tuple(head.config))
+    await graph.ainvoke(Command(resume=True), config)
+    channels = {channel for each in saver.list(config) for _, channel, _ in each.pending_writes or ()}
+    return (
+        {lg.ERROR_CHANNEL, lg.NO_WRITES_CHANNEL, lg.RESUME_CHANNEL} <= channels
+        and [each.value for each in lg.handler_questions(head, {each.id for each in paused.tasks})] == ["handler"]
+        and lg.DELTA_COUNTERS_KEY in lg.fork_metadata(head)
+        and (lg.last_node(head), lg.has_edit_of_other_node(edited)) == (START, True)
+        and lg.apply_update(graph, paused, head, Command(update={"key": 2})) == {"key": 2}
+        and lg.effective_input({"key": 1, "other": 2}, graph) == {"key": 1}
+    )
+
+
+async def _probe_retry() -> bool:
+    runs, retries = list[object](), list[object]()
+
+    class Handler(BaseCallbackHandler):
+        run_inline = True
+
+        def on_chain_start(self, serialized: Any, inputs: Any, **details: Any) -> None:
+            if f"{lg.RETRY_TAG}2" in details["tags"]:
+                retries.append(details["run_id"])
+
+    async def ask(_: object) -> None:
+        runs.append(lg.current_run_id())
+        interrupt("outside a graph")
+
+    retried = RunnableLambda[object, None](ask).with_retry(stop_after_attempt=2, wait_exponential_jitter=False)
+    try:
+        await retried.ainvoke({}, {"callbacks": [Handler()]})
+    except (KeyError, RuntimeError) as error:
+        frames = lg.user_frames(error)[:2]  # `interrupt` and `ask`
+        return lg.is_detached_interrupt(error) and frames == [False, True] and retries == runs[1:]
+    return False
+
+
+async def _probe_agent() -> bool:
+    async def order() -> None:
+        """Wait behind a breakpoint."""
+
+    async def reply(_: object) -> AIMessage:
+        return AIMessage("", tool_calls=[{"name": "order", "args": {}, "id": "1"}])
+
+    def model(*_: object) -> object:
+        return RunnableLambda[object, AIMessage](reply)
+
+    if (create := getattr(langgraph.prebuilt, "create_react_agent", None)) is None:
+        return True  # It is deprecated. Without it, nothing gives that reply.
+    with warnings.catch_warnings(action="ignore"):
+        agent = create(model, [order], checkpointer=(saver := InMemorySaver()), interrupt_before=["tools"])
+    config: Any = {"configurable": {"thread_id": "1"}}
+    limited = {"configurable": {"thread_id": "2"}, "recursion_limit": 2}
+    updates = await agent.ainvoke({"messages": ["go"]}, limited, stream_mode="updates")
+    await agent.ainvoke({"messages": ["go"]}, config)
+    (send,) = lg.sends(cast("CheckpointTuple", await saver.aget_tuple(config)))
+    return (
+        lg.is_out_of_steps(updates[0]["agent"])
+        and lg.is_current_tool_call(agent.nodes["tools"].bound, send, {})
+        and set(agent.builder.managed) <= set(lg.MANAGED_KEYS)
+    )
