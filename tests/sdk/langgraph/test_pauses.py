@@ -144,6 +144,16 @@ async def test_new_saga_does_not_inherit_a_waiting_join_or_deferred_node(shop, c
     assert ((await shop.start(graph, saga_id="second")).status, shop.names("second")) == ("paused", [])
 
 
+@pytest.mark.parametrize("earlier", ["saga", "plain_run"])
+async def test_half_filled_join_that_no_rollback_has_left_needs_a_new_thread(shop, earlier):
+    builder = StateGraph(State).add_node("check", lambda _: None).add_node("ask", asks).add_node("pay", buys("cup"))
+    graph = builder.add_edge(START, "check").add_edge(["ask", "check"], "pay").compile(shop.saver)
+    await (shop.start(graph) if earlier == "saga" else graph.ainvoke({"notes": []}, shop.config))
+    with pytest.raises(GraphRunError, match=r"\(pay\).*use a new thread_id"):
+        await shop.start(graph, saga_id="second")
+    assert (await shop.start(graph, saga_id="second", config={"configurable": {"thread_id": "new"}})).outcome
+
+
 @pytest.mark.parametrize("nested", [False, True])
 async def test_answer_that_fails_its_schema_is_refused_and_can_be_corrected(shop, nested):
     async def asks_twice(state):

@@ -1,4 +1,4 @@
-"""A graph that one release pauses and another resumes. It uses only the released API."""
+"""Graphs that one release pauses or rolls back, and another continues. They use only the released API."""
 
 import asyncio
 import sys
@@ -47,13 +47,32 @@ async def asking(state):
     await current_saga().call("approved", pay, Payment(interrupt("Pay whom?")))
 
 
-async def run(address, database, given):
-    inner = StateGraph(State).add_node(asking).add_edge(START, "asking").compile()
-    builder = StateGraph(State).add_sequence([first, ("inner", inner)]).add_edge(START, "first")
+class Checkout(TypedDict, total=False):
+    item: str
+    paid: bool
+
+
+async def charge(state: Checkout):
+    if not state.get("paid"):
+        await current_saga().call("charge", pay, Payment(state["item"]))
+    return {"paid": True}
+
+
+async def ship(state: Checkout):
+    if state["item"] == "sold-out":
+        raise LookupError
+
+
+INNER = StateGraph(State).add_node(asking).add_edge(START, "asking").compile()
+APPROVAL = StateGraph(State).add_sequence([first, ("inner", INNER)]).add_edge(START, "first")
+CHECKOUT = StateGraph(Checkout).add_sequence([charge, ship]).add_edge(START, "charge")
+
+
+async def run(address, database, given, builder=APPROVAL, saga_id="order"):
     config, day = {"configurable": {"thread_id": "thread"}}, timedelta(days=1)
     async with SagaClient(address) as client, AsyncSqliteSaver.from_conn_string(database) as saver:
         graph = builder.compile(saver)
-        return await run_graph(client, graph, given, config, saga_id="order", idle_timeout=day, saga_timeout=day)
+        return await run_graph(client, graph, given, config, saga_id=saga_id, idle_timeout=day, saga_timeout=day)
 
 
 def order():
@@ -62,3 +81,7 @@ def order():
 
 def start():
     assert asyncio.run(run(*sys.argv[1:], order())).status == "paused"
+
+
+def fail():
+    assert asyncio.run(run(*sys.argv[1:], {"item": "sold-out"}, CHECKOUT)).status == "compensated"

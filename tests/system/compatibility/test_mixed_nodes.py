@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import dataclass
 from datetime import timedelta
 
+import grpc
 import httpx
 import pytest
 
@@ -19,9 +20,12 @@ from amends import (
     Service,
     current_step,
 )
+from amends._client.arguments import pack
 from amends.http import send
 from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_service_pb2 import StartSagaRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.ledger.factory import upgrade
 from tests.support.ledger.servers import ask
 from tests.support.release import python_path
@@ -209,3 +213,39 @@ async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(th
     (letter,) = parked.dead_letters
     assert (parked.state, letter.reason) == (parked.STATE_RUNNING, letter.REASON_OUTCOME_UNKNOWN)
     assert "DECLINED" in letter.last_error
+
+
+@pytest.mark.parametrize("first", ["old", "new"])
+async def test_pinned_version_runs_on_both_nodes(third_release, postgres_database, tmp_path, first):
+    """Only a current node fills in `maximum_requested_delay`, which is part of a definition's version."""
+    shop = Service("test.Pinned")
+
+    @shop.step
+    async def charge(payment: Payment) -> Payment:
+        return payment
+
+    saga = Saga("pinned", input=Payment)
+    saga.pivot("charge", charge(saga.input))
+
+    async def run(address, saga_id, version=""):
+        async with SagaClient(address) as client, grpc.aio.insecure_channel(address) as channel:
+            if version:
+                request = StartSagaRequest(saga_id=saga_id, definition_name=saga.name, definition_version=version)
+                request.input.CopyFrom(pack(saga.input_type(), "input"))
+                await SagaServiceStub(channel).StartSaga(request)
+            await (await client.start(saga, Payment(), saga_id=saga_id)).result(BOUND)
+            return (await client.get(saga_id)).definition_version
+
+    await asyncio.to_thread(upgrade, postgres_database)
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(third_release))
+    await old.start()
+    try:
+        server = ParticipantServer("shop", coordinator=old.address)
+        server.add(shop)
+        async with server, in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
+            await server.announced()
+            pinned = await run({"old": old, "new": new}[first].address, "first")
+            assert [await run(old.address, "old", pinned), await run(new.address, "new", pinned)] == [pinned] * 2
+            assert await run(new.address, "registered") == pinned
+    finally:
+        await old.kill()

@@ -1,7 +1,9 @@
-"""A LangGraph graph that the released SDK paused for approval continues on this one."""
+"""A LangGraph thread that the released SDK paused or rolled back continues on this one."""
 
 import os
 import sys
+from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 from langgraph.types import Command
@@ -16,19 +18,36 @@ from tests.system.compatibility import paused_graph
 pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
 
 
-async def test_released_graph_resumes_without_repeating_a_step(third_release, tmp_path):
+@asynccontextmanager
+async def stored_by(release, function, tmp_path):
+    """Call a function of `paused_graph` in a release. Yield `paused_graph.run` for the same thread."""
     database = str(tmp_path / "graph.db")
+    paused_graph.calls.clear()
     async with in_process_coordinator(tmp_path) as node:
         server = ParticipantServer("payments", coordinator=node.address)
         server.add(paused_graph.service)
-        command = (sys.executable, "-c", f"from {paused_graph.__name__} import start; start()", node.address, database)
-        environment = {**os.environ, "PYTHONPATH": python_path(third_release)}
+        code = f"from {paused_graph.__name__} import {function}; {function}()"
+        command = (sys.executable, "-c", code, node.address, database)
+        environment = {**os.environ, "PYTHONPATH": python_path(release)}
         async with server:
             async with spawn_async(*command, cwd=CHECKOUT, env=environment) as process:
                 assert await process.wait() == 0
-            assert paused_graph.calls == ["a", "b"]
-            repeated = await paused_graph.run(node.address, database, paused_graph.order())
-            assert [each.value for each in repeated.interrupts] == ["Pay whom?"]
-            resumed = await paused_graph.run(node.address, database, Command(resume="c"))
+            yield partial(paused_graph.run, node.address, database)
+
+
+async def test_released_graph_resumes_without_repeating_a_step(third_release, tmp_path):
+    async with stored_by(third_release, "start", tmp_path) as run:
+        assert paused_graph.calls == ["a", "b"]
+        repeated = await run(paused_graph.order())
+        assert [each.value for each in repeated.interrupts] == ["Pay whom?"]
+        resumed = await run(Command(resume="c"))
     assert (resumed.status, paused_graph.calls) == ("committed", ["a", "b", "c"])
     assert isinstance(resumed.values["earlier"], GraphRun)
+
+
+async def test_saga_after_a_released_rollback_charges_again(third_release, tmp_path):
+    async with stored_by(third_release, "fail", tmp_path) as run:
+        second = await run({"item": "cup"}, paused_graph.CHECKOUT, "second")
+        failed = await run({"item": "sold-out"}, paused_graph.CHECKOUT)
+    assert (second.status, paused_graph.calls) == ("committed", ["sold-out", "refund sold-out", "cup"])
+    assert (failed.status, failed.values) == ("compensated", {"item": "sold-out", "paid": True})
