@@ -93,7 +93,7 @@ async def _probe_tasks() -> bool:
     stored = [value for _, channel, value in head.pending_writes or () if channel == lg.RESUME_CHANNEL and value]
     found = calls, seen, sorted(lg.triggers(head).values()), len(lg.command_writes(head)), asked.id, stored
     question = lg.interrupt_id(f"second:{paused}", 7)
-    expected: object = [((1,), {})] * 2, [True, True, 3, 3, "yes"], waiting, 1, question, []
+    expected = [((1,), dict[str, object]())] * 2, [True, True, 3, 3, "yes"], waiting, 1, question, list[object]()
     return found == expected and lg.is_by_id({asked.id: True})
 
 
