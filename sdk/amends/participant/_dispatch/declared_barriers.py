@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from functools import partial
+import logging
+from functools import partial, wraps
 from importlib import import_module
 from operator import attrgetter
 from types import NoneType
@@ -14,15 +15,23 @@ import grpc
 
 from amends._definition.functions import BarrierDatabase, check_barrier
 from amends._definition.payloads import codec_of
+from amends._shared import headers
+from amends._shared.payloads.marks import attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
-from amends.participant._dispatch.stored_responses import around, completed, fail, lacks_response, served_step
 from amends.participant._guards import ActionReader, Decided, UndecidedError
+from amends.participant.context import ActionTarget, StepContext, current_step_or_none
 from amends.participant.errors import InvalidParticipantError
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
     from amends._definition.functions import FunctionStep, Service
     from amends.participant._dispatch.handler_contexts import HandlerContext
-    from amends.participant._dispatch.stored_responses import AsyncBehaviour, Behaviour
+
+    Behaviour = Callable[[Any, Any], Any]  # Any: each handler's own request and context
+    AsyncBehaviour = Callable[[Any, Any], Awaitable[Any]]
+
+log = logging.getLogger("amends.participant")
 
 
 def declared_barrier(service: Service, instance: object) -> DeclaredBarrier | None:
@@ -103,3 +112,57 @@ class DeclaredBarrier:
                 raise
         text = f"the barrier of step {step.step} has a response that the barrier= of {self._service} lacks: correct it"
         return fail(context, grpc.StatusCode.INTERNAL, text)
+
+
+def fail(context: HandlerContext, code: grpc.StatusCode, text: str) -> None:
+    """End a call with a status that leaves its outcome unknown."""
+    log.error("%s", text)
+    context.set_code(code)
+    context.set_details(text)
+
+
+def lacks_response(step: StepContext, both: Any) -> bool:
+    """Return whether a compensation came without a response that this participant's barrier may have."""
+    return not both.HasField("action_response") and step.action_target is ActionTarget.SAME
+
+
+def around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], Coroutine[Any, Any, Any]]) -> Behaviour:
+    """Apply an async wrapper to a sync or async handler, which keeps its kind."""
+
+    async def on_loop(request: Any, context: Any) -> Any:
+        return await wrapper(behaviour, request, context)
+
+    async def call_sync(request: Any, context: Any) -> Any:
+        return behaviour(request, context)
+
+    @wraps(behaviour)
+    def in_thread(request: Any, context: Any) -> Any:
+        return run_sync(wrapper(call_sync, request, context))
+
+    return on_loop if inspect.iscoroutinefunction(behaviour) else in_thread
+
+
+def served_step() -> StepContext | None:
+    """Return the current step, unless a test calls the handler directly."""
+    step = current_step_or_none()
+    return None if step is None or step.state.served is None else step
+
+
+def marked(message: Any, step: StepContext | None) -> Any:
+    """Attach the marks that came in the call's header, unless the request already has them."""
+    if step is not None and not step.state.marks_attached and (header := step.header(headers.MARKS)):
+        attach(message, table_in_header(header))
+    return message
+
+
+def completed(both: Any, step: StepContext) -> Any:
+    """Build the request that the coordinator would have sent with the response."""
+    assert step.state.stored_action is not None
+    response, accepted = split_accepted_request(step.state.stored_action.response, both.action_response.DESCRIPTOR)
+    marked(both, step)
+    step.state.marks_attached = True
+    both.action_response.SetInParent()
+    both.action_response.MergeFromString(response)
+    if accepted is not None:
+        both.action_request.ParseFromString(accepted)
+    return both

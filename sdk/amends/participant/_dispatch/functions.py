@@ -30,17 +30,10 @@ from amends._definition.payloads import Reading, codec_of, from_message, to_mess
 from amends._definition.payloads.codec import checked_fields
 from amends._definition.unused_calls import unused_calls
 from amends._shared import headers
-from amends._shared.payloads.marks import (
-    attach,
-    has_undeclared_field,
-    marks_of,
-    python_messages,
-    table_in_header,
-    with_accepted_request,
-)
+from amends._shared.payloads.marks import has_undeclared_field, marks_of, python_messages, with_accepted_request
 from amends.errors import UnreadablePayloadError, WrongMessageError
-from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier
-from amends.participant._dispatch.stored_responses import StoredResponses, fail, relies_on_row
+from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier, fail, marked
+from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
 from amends.participant.context import Direction, StepKind, current_step_or_none
 from amends.participant.errors import InvalidParticipantError, Rejected
 
@@ -49,9 +42,8 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
+    from amends.participant._dispatch.declared_barriers import Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
-
-    Behaviour = Callable[[Any, Any], Any]
 
 ACCEPTED_LIMIT_BYTES = 256 << 10
 """A larger request does not go back with the response, which it could push past the payload limit."""
@@ -249,7 +241,7 @@ def _adapt(
     """With `returns_rows`, the barrier's session is flushed before the result is encoded, so a new row has its id."""
 
     async def run_async(message: Message, context: HandlerContext) -> Message | None:
-        arguments, respond = prepare(_with_marks(message))
+        arguments, respond = prepare(marked(message, current_step_or_none()))
         with unused_calls() as unused:
             result = await function(*arguments)
         finish = partial(_finish, function, result, respond, unused, context)
@@ -257,7 +249,7 @@ def _adapt(
 
     @wraps(function)
     def run_sync(message: Message, context: HandlerContext) -> object:
-        arguments, respond = prepare(_with_marks(message))
+        arguments, respond = prepare(marked(message, current_step_or_none()))
         with unused_calls() as unused:
             result = function(*arguments)
         if inspect.isawaitable(result):
@@ -318,13 +310,6 @@ def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
 
 def _no_response(_result: object) -> Message:
     return Empty()
-
-
-def _with_marks(message: Message) -> Message:
-    step = current_step_or_none()
-    if step is not None and not step.state.marks_attached and (header := step.header(headers.MARKS)):
-        attach(message, table_in_header(header))
-    return message
 
 
 def _decode(payload_type: type[object], message: Message, reading: Reading) -> object:

@@ -18,7 +18,7 @@ import logging
 import sys
 import threading
 from contextlib import suppress
-from functools import lru_cache, partial, wraps
+from functools import lru_cache, partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 
@@ -31,28 +31,18 @@ from amends._definition.payloads import codec_of
 from amends._inference.code_analysis import may_use, may_use_through, reads_last_argument
 from amends._inference.missing_responses import may_skip_on_none
 from amends._shared import headers
-from amends._shared.payloads.marks import attach, split_accepted_request, table_in_header
-from amends.participant._dispatch.concurrency import run_sync
+from amends.participant._dispatch.declared_barriers import around, completed, fail, lacks_response, marked, served_step
 from amends.participant._guards import Decided
-from amends.participant.context import (
-    ActionTarget,
-    Direction,
-    StepContext,
-    by_key,
-    current_step,
-    step_context,
-)
-from amends.participant.errors import NotDone, NotInStep, Rejected
+from amends.participant.context import Direction, StepContext, by_key, step_context
+from amends.participant.errors import NotDone, Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from amends._definition.functions import FunctionStep
+    from amends.participant._dispatch.declared_barriers import AsyncBehaviour, Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
     from amends.participant._guards import ActionReader
-
-    Behaviour = Callable[[Any, Any], Any]  # Any: each handler's own request and context
-    AsyncBehaviour = Callable[[Any, Any], Awaitable[Any]]
 
 log = logging.getLogger("amends.participant")
 
@@ -184,7 +174,7 @@ class StoredResponses:
         state = replay.state
         state.served, state.thread_id = step.state.served, step.state.thread_id
         state.restarts_with_action = state.forbids_remote_writes = state.marks_attached = True
-        request = _with_marks(_copy(both), step).action_request
+        request = marked(_copy(both), step).action_request
         with suppress(Decided, NotDone, Exception), step_context(replay):  # The compensation runs in any case.
             # A result is dropped: an action that sees its own work may return early, with another response.
             if inspect.iscoroutine(result := self.action(self._replay)(request, context)):
@@ -251,42 +241,6 @@ class StoredResponses:
         )
 
 
-def fail(context: HandlerContext, code: grpc.StatusCode, text: str) -> None:
-    """End a call with a status that leaves its outcome unknown."""
-    log.error("%s", text)
-    context.set_code(code)
-    context.set_details(text)
-
-
-def lacks_response(step: StepContext, both: Any) -> bool:
-    """Return whether a compensation came without a response that this participant's barrier may have."""
-    return not both.HasField("action_response") and step.action_target is ActionTarget.SAME
-
-
-def around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], Coroutine[Any, Any, Any]]) -> Behaviour:
-    """Apply an async wrapper to a sync or async handler, which keeps its kind."""
-
-    async def on_loop(request: Any, context: Any) -> Any:
-        return await wrapper(behaviour, request, context)
-
-    async def call_sync(request: Any, context: Any) -> Any:
-        return behaviour(request, context)
-
-    @wraps(behaviour)
-    def in_thread(request: Any, context: Any) -> Any:
-        return run_sync(wrapper(call_sync, request, context))
-
-    return on_loop if inspect.iscoroutinefunction(behaviour) else in_thread
-
-
-def served_step() -> StepContext | None:
-    """Return the current step, unless a test calls the handler directly."""
-    with suppress(NotInStep):
-        if (step := current_step()).state.served is not None:
-            return step
-    return None
-
-
 def _has_found(step: StepContext) -> bool:
     return step.state.stored_action is not None and step.state.guard is None
 
@@ -294,22 +248,3 @@ def _has_found(step: StepContext) -> bool:
 def _copy(both: Any) -> Any:
     """The handler attaches marks to its request, which must happen only once."""
     return both.FromString(both.SerializeToString())
-
-
-def _with_marks(both: Any, step: StepContext) -> Any:
-    if header := step.header(headers.MARKS):
-        attach(both, table_in_header(header))
-    return both
-
-
-def completed(both: Any, step: StepContext) -> Any:
-    """Build the request that the coordinator would have sent with the response."""
-    assert step.state.stored_action is not None
-    response, accepted = split_accepted_request(step.state.stored_action.response, both.action_response.DESCRIPTOR)
-    _with_marks(both, step)
-    step.state.marks_attached = True
-    both.action_response.SetInParent()
-    both.action_response.MergeFromString(response)
-    if accepted is not None:
-        both.action_request.ParseFromString(accepted)
-    return both
