@@ -29,7 +29,7 @@ class SyncSessionBlock(SyncBlock[SessionStore]):
         super().__init__(sessions, lambda: SessionStore(sessions()), lambda: database_of(sessions()))
 
 
-def declared_reader(sessions: Callable[[], Any], *, threaded: bool) -> ActionReader:
+def declared_reader(sessions: Callable[[], Any]) -> ActionReader:
     """Return the reader of a `Service(barrier=sessions)`. The factory decides whether it blocks."""
     return (AsyncSessionBlock(sessions) if is_async(sessions) else SyncSessionBlock(sessions)).reader
 

@@ -62,8 +62,11 @@ class DeclaredBarrier:
         if not self.has_database:
             return ActionReader(None, threaded, lambda: asyncio.sleep(0, False), lambda: "no database", self._service)
         # Each of these packages needs an extra and imports this one, so it is loaded by name.
-        blocks = "amends.django._blocks" if isinstance(self._database, BarrierDatabase) else "amends.barrier.blocks"
-        reader: ActionReader = import_module(blocks).declared_reader(self._database, threaded=threaded)
+        reader: ActionReader = (
+            import_module("amends.django._blocks").declared_reader(self._database, threaded=threaded)
+            if isinstance(self._database, BarrierDatabase)
+            else import_module("amends.barrier.blocks").declared_reader(self._database)
+        )
         return reader._replace(declared_by=self._service)
 
     def enforced(self, behaviour: Behaviour) -> Behaviour:
