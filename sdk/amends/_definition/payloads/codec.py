@@ -160,7 +160,10 @@ class FieldCodec:
         if not issubclass(value.__class__, accepted) or issubclass(value.__class__, TEXTS):
             raise TypeError(f"expected {self.container.__name__}, got {type(value).__name__}")
         if self.key:
-            return {self.key.checked(key): self._convert(self.item.checked, item) for key, item in value.items()}
+            entries = {self.key.checked(key): self._convert(self.item.checked, item) for key, item in value.items()}
+            if len(entries) < len(value):
+                raise ValueError("two keys convert to the same key, so an entry would be lost")
+            return entries
         items = [self._convert(self.item.checked, item) for item in value]
         if self.container in SETS and len(set(value)) < len(items):
             raise ValueError("a set would drop the repeated items")

@@ -88,7 +88,7 @@ def _without_loss(value: object, kind: Any) -> object:
             # A float stands for the digits that it prints, so 0.1 is Decimal("0.1").
             number = Decimal(int(value) if isinstance(value, Integral) else str(value))
             converted = kind(number)
-            return converted if Decimal(str(converted)) == number else None
+            return converted if Decimal(str(converted)) == number and (kind is not int or converted == value) else None
         if kind in _TEXT_READERS and isinstance(value, str):
             read = _TEXT_READERS[kind](value)
             return read if str(read) == value else None
