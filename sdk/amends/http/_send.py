@@ -128,7 +128,9 @@ class _StepScope:
         if state.forbids_remote_writes:
             return "a barrier's transaction cannot roll it back"
         if state.guard is None and state.needs_row is not None and state.needs_row():
-            return "the barrier of this step's compensation or lookup would have no record of it"
+            service = state.action_reader and state.action_reader.declared_by
+            whose = f"that {service} declares with barrier=" if service else "of this step's compensation or lookup"
+            return f"the barrier {whose} would have no record of it"
         return None
 
     def remaining_s(self) -> float | None:

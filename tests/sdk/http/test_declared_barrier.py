@@ -51,7 +51,7 @@ async def test_write_is_refused_or_undone(api, client, sessions, guarded, sent):
         status = await call("action")
         assert (await call("compensation"), api.bookings) == ("OK", set())
     assert [each.method for each in api.seen] == sent
-    assert guarded or "use barrier.effect" in status
+    assert guarded or "guarded.Charges declares with barrier= would have no record of it: use barrier.effect" in status
 
 
 async def test_undeclared_service_is_told_the_declaration(api, client, sessions, caplog):

@@ -97,6 +97,8 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
     declared = sorted(kind.fields, key=lambda each: each.name)
     for name in (each.name for each in declared if hasattr(Message, each.name)):
         raise DefinitionError(f"{cls.__name__}.{name} has the name of a protobuf message's own attribute: rename it")
+    for name in (each.name for each in declared if not (each.name.isascii() and each.name.isidentifier())):
+        raise DefinitionError(f"{cls.__name__} has the field {name!r}: use an ASCII identifier, or a plain dict")
     codec = Codec(kind, {each.name: _Resolver(kind, each, parents).resolve() for each in declared}, "dataclass")
     what = f"{'dataclass' if kind.form == DATACLASS else 'model'} {cls.__name__}"
     codec.removed_fields = _removed_fields(cls, codec)
@@ -256,7 +258,7 @@ class _Resolver:
             class_name = declared_name(accepted[0]) or accepted[0].__name__
             name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W+", "_", class_name, flags=re.ASCII).strip("_").lower()
             if accepted[0] is object or name in members:
-                raise self._unsupported("the members of a union must be different classes")
+                raise self._unsupported("the members of a union must be different classes; each TypedDict is a dict")
             members[name] = hint, accepted
         return self._wrapper(Choice(dict(sorted(members.items()))), "Or".join(map(camel_case, sorted(members))))
 

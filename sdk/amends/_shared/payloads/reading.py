@@ -120,7 +120,7 @@ def _default(message: Any, field: FieldDescriptor, rule: PayloadField) -> Any:
         return None
     if rule.default_kind in (PayloadField.DEFAULT_EMPTY, PayloadField.DEFAULT_VALUE):
         return getattr(message.FromString(rule.default_value), field.name)
-    reason = ", and only Python knows its default" if rule.default_kind else ""
+    reason = ", which is an optional key or has a default that only Python knows" if rule.default_kind else ""
     raise UnreadableFieldError(f"the payload lacks {field_name(field)}{reason}")
 
 

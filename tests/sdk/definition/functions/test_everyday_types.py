@@ -137,6 +137,26 @@ def test_typed_dict_is_an_input_and_an_output():
         stage.play(saga, {"city": "Oslo"})
 
 
+def test_absent_key_of_a_response_is_called_optional():
+    stage, saga = Stage(), Saga("label", input=Address)
+    returned = saga.read_only("label", stage.step("label", Address, Address, lambda given: given)(saga.input)).response
+    saga.pivot("print", stage.step("print", Address).bind(Address)(city=returned.city, floor=returned.floor))
+    assert "Address.floor, which is an optional key" in str(stage.play(saga, {"city": "Oslo"}))
+
+
+@pytest.mark.parametrize(
+    ("hint", "advice"),
+    [
+        (Address | TypedDict("Locker", {"number": int}), "each TypedDict is a dict"),
+        (TypedDict("Headers", {"content-type": str}), "Headers has the field 'content-type': use an ASCII identifier"),
+    ],
+    ids=["union", "key"],
+)
+def test_unsupported_typed_dict_is_refused_with_the_reason(hint, advice):
+    with pytest.raises(DefinitionError, match=advice):
+        arrives(hint, {})
+
+
 @pytest.mark.parametrize("cls", [Booking, BookingModel])
 def test_offset_datetime_keeps_its_offset_from_every_sender(cls):
     stage, saga = Stage(), Saga("book", input=cls)
