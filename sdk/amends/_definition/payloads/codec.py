@@ -328,9 +328,10 @@ class Codec:
 
     @cached_property
     def holds_rows(self) -> bool:
-        """Whether SQLAlchemy maps this class or one inside it."""
+        """Whether this class, or one inside it, is mapped by SQLAlchemy or may be the base of a SQLModel table."""
         inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
-        return hasattr(self.kind.cls, "__mapper__") or any(each.holds_rows for each in inner)
+        is_row = hasattr(self.kind.cls, "__mapper__") or hasattr(self.kind.cls, "__sqlmodel_relationships__")
+        return is_row or any(each.holds_rows for each in inner)
 
     @cached_property
     def holds_secrets(self) -> bool:

@@ -165,12 +165,13 @@ class Model(_Pydantic):
         self._check_class(instance)
         for name in getattr(instance, "model_extra", None) or ():
             raise ValueError(f"{name!r} is not a declared field, so it would be lost")
+        is_row = hasattr(instance.__class__, "__mapper__")  # The declared class may be the base of a table.
         for each in self.fields:
-            if each.name not in vars(instance) and hasattr(self.cls, "__mapper__"):
+            if each.name not in vars(instance) and is_row:
                 _load_column(instance, each.name)
             if each.name not in vars(instance):
                 raise ValueError(f"{each.name} has no value")
-        for related in instance.__mapper__.relationships if hasattr(self.cls, "__mapper__") else ():
+        for related in instance.__mapper__.relationships if is_row else ():
             if related.key in vars(instance) and vars(instance)[related.key]:
                 warn_once(f"{self.cls.__name__} is sent without its relationship {related.key}: send those rows apart")
         return {each.name: vars(instance)[each.name] for each in self.fields}

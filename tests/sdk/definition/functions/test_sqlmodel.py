@@ -13,8 +13,11 @@ sqlmodel = pytest.importorskip("sqlmodel")
 pytestmark = pytest.mark.unit
 
 
-class Guest(sqlmodel.SQLModel, table=True):
+class Keyed(sqlmodel.SQLModel):
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
+
+
+class Guest(Keyed, table=True):
     name: str
     nights: int = 1
     stays: list["Stay"] = sqlmodel.Relationship()
@@ -57,24 +60,25 @@ def test_row_can_be_added_and_then_merged(given, engine):
         ]
 
 
+@pytest.mark.parametrize("declared", [Guest, Keyed])
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_row_that_is_returned_from_a_barrier_has_its_id(engine, kind):
+def test_row_that_is_returned_from_a_barrier_has_its_id(engine, kind, declared):
     barrier.TABLES.create_all(engine)
     async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"), poolclass=NullPool)
 
-    def add(guest: Guest) -> Guest:
+    def add(guest: Guest) -> declared:
         with barrier.transaction(sessionmaker(engine)) as session:
             session.add(guest)
         return guest
 
-    async def add_async(guest: Guest) -> Guest:
+    async def add_async(guest: Guest) -> declared:
         async with barrier.transaction(async_sessionmaker(async_engine)) as session:
             session.add(guest)
         return guest
 
     stage, saga = Stage(), Saga("guest", input=Guest)
     added = saga.pivot("add", stage.service.step(add if kind == "sync" else add_async)(saga.input))
-    saga.retriable("greet", stage.step("greet", Guest)(added.response))
+    saga.retriable("greet", stage.step("greet", declared)(added.response))
     assert state(stage.play(saga, Guest(name="Ada"))) == "COMMITTED"
     assert [guest.id for _, guest in stage.calls] == [1]
 
@@ -87,11 +91,12 @@ def test_dropped_relationship_is_logged_once(caplog):
     assert caplog.messages == ["Guest is sent without its relationship stays: send those rows apart"]
 
 
-def test_expired_row_is_loaded_while_its_session_is_open(engine):
+@pytest.mark.parametrize("declared", [Guest, Keyed])
+def test_expired_row_is_loaded_while_its_session_is_open(engine, declared):
     with sqlmodel.Session(engine) as session:
         session.add(guest := Guest(name="Ada"))
         session.commit()
-        assert to_message(Guest, guest).name == "Ada"
+        assert to_message(declared, guest).id == 1
         session.commit()
     with pytest.raises(WrongMessageError, match="refresh the row before its session closes"):
-        to_message(Guest, guest)
+        to_message(declared, guest)
