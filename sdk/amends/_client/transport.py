@@ -26,7 +26,7 @@ from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
 from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
-from amends._connection.fake_clocks import blaming_fake_clock
+from amends._connection.fake_clocks import blaming_fake_clock, refuse_frozen_retry
 from amends._shared import django_pools, headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
@@ -93,6 +93,7 @@ class Outage:
         left_s = min(self._started_s + limit_s, deadline_s) - self._loop.time()
         if left_s <= 0:
             return False
+        refuse_frozen_retry(error, self._loop.time())
         self._failures += 1
         if self._failures > 1:  # a single failure is routine: proxies close idle calls
             self._notices.unavailable(error)

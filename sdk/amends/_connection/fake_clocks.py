@@ -22,6 +22,12 @@ def blaming_fake_clock(call: Awaitable[T], timeout_s: float) -> Awaitable[T]:
     return _timed(call, timeout_s, library) if (library := _clock_library()) else call
 
 
+def refuse_frozen_retry(error: Exception, loop_time_s: float) -> None:
+    """Raise `UnsupportedRuntimeError` if freezegun has set the event loop's clock, where a sleep may never end."""
+    if _clock_library() == "freezegun" and abs(loop_time_s - time.time()) < 1:
+        raise UnsupportedRuntimeError(f"freezegun has replaced the clock, so a call cannot be retried: {error}")
+
+
 async def _timed(call: Awaitable[T], timeout_s: float, library: str) -> T:
     monotonic = getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)
     sent_s = monotonic()

@@ -64,6 +64,16 @@ with amends.SyncSagaClient(f"127.0.0.1:{port}", call_timeout=datetime.timedelta(
             print(type(error).__name__, error)
 finished.set()
 """
+NO_COORDINATOR = """
+import freezegun
+import amends
+
+with amends.SyncSagaClient("unix:missing.sock") as client, freezegun.freeze_time("2100-01-01"):
+    try:
+        client.get("order-1")
+    except amends.UnsupportedRuntimeError as error:
+        print(error)
+"""
 libraries = pytest.mark.parametrize("library", ["freezegun", "time-machine"])
 
 
@@ -88,3 +98,9 @@ def test_rehearsal_works_and_real_client_names_the_library(library, tmp_path):
     rehearsed, refused = output_of(PROGRAM, tmp_path, library).splitlines()
     assert rehearsed == "Year(number=2020)"
     assert refused.startswith(f"{library} has replaced the clock")
+
+
+def test_retry_under_freezegun_fails_instead_of_hanging(tmp_path):
+    output = output_of(NO_COORDINATOR, tmp_path)
+    assert output.startswith("freezegun has replaced the clock")
+    assert "no coordinator answers" in output
