@@ -42,8 +42,7 @@ if TYPE_CHECKING:
 TASK_KEY, CHECKPOINT_MAP_KEY = "langgraph_checkpoint_ns", "checkpoint_map"
 TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
 INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
-NO_WRITES_CHANNEL, ERROR_CHANNEL = "__no_writes__", "__error__"
-DELTA_COUNTERS_KEY = "counters_since_delta_snapshot"
+NO_WRITES_CHANNEL, DELTA_COUNTERS_KEY = "__no_writes__", "counters_since_delta_snapshot"
 SUBGRAPH_COUNTER, CALL_COUNTER = "subgraph_counter", "call_counter"
 RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
 CHECKPOINTER_KEY, DURABILITY_KEY = "__pregel_checkpointer", "__pregel_durability"
@@ -308,16 +307,18 @@ def waiting_tasks(checkpoint: CheckpointTuple) -> set[str]:
     return {task_id for task_id, channel, _ in writes if channel in (INTERRUPT_CHANNEL, HANDLED_CHANNEL)}
 
 
-def has_stopped_task(checkpoint: CheckpointTuple) -> bool:
-    """Whether a task has failed or paused at a checkpoint."""
-    return any(channel in (ERROR_CHANNEL, INTERRUPT_CHANNEL) for _, channel, _ in checkpoint.pending_writes or ())
+def is_from_caller(checkpoint: CheckpointTuple, parent: CheckpointTuple) -> bool:
+    """Whether an input or `update_state` made a checkpoint. An update as `END` applies the writes of finished tasks."""
+    if checkpoint.metadata.get("source") != "update":
+        return parent.metadata.get("source") == "input" and last_node(checkpoint) == START
+    seen = [{k: v for k, v in each.checkpoint["versions_seen"].items() if v} for each in (checkpoint, parent)]
+    return has_edit_of_other_node(parent) or (seen[0] == seen[1] and not sends(parent))
 
 
-def fork_metadata(checkpoint: CheckpointTuple | None) -> dict[str, object]:
-    """Return the metadata for a copy of a checkpoint, or of an empty thread."""
-    kept = checkpoint.metadata.items() if checkpoint else ()
-    empty: dict[str, object] = {"source": "fork", "step": -2, "parents": {}}
-    return empty | {k: v for k, v in kept if k in ("step", DELTA_COUNTERS_KEY)}
+def fork_metadata(checkpoint: CheckpointTuple) -> dict[str, object]:
+    """Return the metadata for a copy of a checkpoint."""
+    kept = {key: value for key, value in checkpoint.metadata.items() if key in ("step", DELTA_COUNTERS_KEY)}
+    return {"source": "fork", "parents": {}, **kept}
 
 
 def empty_tasks(checkpoint: CheckpointTuple) -> set[str]:
@@ -400,7 +401,7 @@ def is_current_tool_call(node: object, send: Send, updated: Mapping[str, Any]) -
             return False
 
 
-def command_writes(checkpoint: CheckpointTuple | None) -> list[str]:
-    """Return the channels to which `Command` inputs have written."""
+def command_writes(checkpoint: CheckpointTuple | None) -> list[tuple[str, Any]]:
+    """Return the channels and values that `Command` inputs have written."""
     writes = (checkpoint.pending_writes if checkpoint else None) or ()
-    return [channel for task_id, channel, _ in writes if task_id == COMMAND_TASK]
+    return [(channel, value) for task_id, channel, value in writes if task_id == COMMAND_TASK]

@@ -139,7 +139,7 @@ async def _probe_checkpoints() -> bool:
     await graph.ainvoke(Command(resume=True), config)
     channels = {channel for each in saver.list(config) for _, channel, _ in each.pending_writes or ()}
     return (
-        {lg.ERROR_CHANNEL, lg.NO_WRITES_CHANNEL, lg.RESUME_CHANNEL} <= channels
+        {lg.NO_WRITES_CHANNEL, lg.RESUME_CHANNEL} <= channels
         and [each.value for each in lg.handler_questions(head, {each.id for each in paused.tasks})] == ["handler"]
         and lg.DELTA_COUNTERS_KEY in lg.fork_metadata(head)
         and (lg.last_node(head), lg.has_edit_of_other_node(edited)) == (START, True)

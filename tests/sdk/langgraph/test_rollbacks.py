@@ -1,4 +1,4 @@
-"""The next saga on a thread does not build on the work that a rollback has undone (S3, S4)."""
+"""The next saga on a thread keeps what the caller wrote, and does not build on undone work (S3, S4)."""
 
 import asyncio
 import operator
@@ -8,9 +8,12 @@ from unittest.mock import patch
 import pytest
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.graph import START, StateGraph
-from langgraph.types import Command
+from langgraph.func import entrypoint
+from langgraph.graph import END, START, StateGraph
+from langgraph.graph.message import add_messages
+from langgraph.types import Command, Send
 
+from amends.langgraph import current_saga
 from amends.langgraph._resumes import invocation
 from tests.sdk.langgraph.nodes import asks, buy, buys, fails
 from tests.support.client.orders import Item, take
@@ -26,6 +29,8 @@ class Order(TypedDict, total=False):
     item: str
     city: str
     paid: bool
+    cart: Annotated[dict, operator.or_]
+    messages: Annotated[list, add_messages]
     notes: Annotated[list, operator.add]
     history: Annotated[list, DeltaChannel(extend)]
 
@@ -65,14 +70,107 @@ async def test_saga_after_a_refund_charges_again(shop, ending):
 
 @pytest.mark.parametrize("saver", ["sqlite", "memory"])
 @pytest.mark.parametrize("restores", [True, False], ids=["current", "stored_without_forks"])
-async def test_saga_after_two_rollbacks_starts_from_the_last_commit(shop, monkeypatch, saver, restores):
-    graph = checkout(shop.saver if saver == "sqlite" else InMemorySaver(), ships)
-    for item, saga_id in [("tea", "a"), ("sold-out", "b"), ("sold-out", "c"), ("cup", "d")]:
+async def test_saga_after_two_rollbacks_has_their_inputs_and_none_of_their_work(shop, monkeypatch, saver, restores):
+    async def works(state):
+        await buy("charge")
+        return {key: ["work"] for key in ("notes", "history", "messages")}
+
+    graph = checkout(shop.saver if saver == "sqlite" else InMemorySaver(), works, ships)
+    for item, name in [("tea", "a"), ("sold-out", "b"), ("sold-out", "c"), ("cup", "d")]:
+        given = {"item": item, "notes": [name], "history": [name], "messages": [name]}
         with monkeypatch.context() as patches:
-            if saga_id == "c" and not restores:
+            if name == "c" and not restores:
                 patches.setattr(invocation, "restore", lambda *_: asyncio.sleep(0))
-            run = await shop.run(graph, {"item": item, "notes": [saga_id], "history": [saga_id]}, saga_id=saga_id)
-    assert (run.status, run.values["notes"], run.values["history"]) == ("committed", ["a", "d"], ["a", "d"])
+            run = await shop.run(graph, given | ({} if name == "d" else {"city": name}), saga_id=name)
+    kept = ["a", "work", "b", *(["c"] if restores else []), "d", "work"]
+    assert (run.status, run.values["city"]) == ("committed", "c")
+    assert run.values["notes"] == run.values["history"] == [each.content for each in run.values["messages"]] == kept
+
+
+@pytest.mark.parametrize("saver", ["sqlite", "memory"])
+async def test_corrected_order_does_not_get_the_cart_of_an_older_one(shop, saver):
+    async def bills(state):
+        await buy("charge", f"{state['item']}-{state['cart']['size']}")
+
+    async def delivers(state):
+        await buy("ship", state["city"])
+
+    graph = checkout(shop.saver if saver == "sqlite" else InMemorySaver(), bills, delivers)
+    await shop.run(graph, {"item": "piano", "cart": {"size": "grand"}, "city": "oslo"}, saga_id="a")
+    await shop.run(graph, {"item": "tea", "cart": {"size": "small"}, "city": "sold-out"}, saga_id="b")
+    await shop.run(graph, {}, saga_id="c")
+    run = await shop.run(graph, {"city": "bergen"}, saga_id="d")
+    assert (run.status, shop.names("d")) == ("committed", ["bergen", "tea-small"])
+
+
+@pytest.mark.parametrize("step", ["none", "read_only", "rejected", "forgotten"])
+async def test_saga_that_undid_nothing_leaves_the_conversation(shop, step):
+    async def replies(state):
+        return {"messages": [("ai", "Which city?")], "city": "unknown"}
+
+    async def looks(state):
+        if step in ("read_only", "rejected"):
+            item = Item("sold-out" if step == "rejected" else "tea")
+            await current_saga().call("look", take, item, read_only=step == "read_only")
+
+    first = await shop.run(checkout(shop.saver, replies, looks), {"messages": ["Tea."]}, required_steps=["charge"])
+    get = shop.client.get
+    with patch.object(shop.client, "get", lambda saga_id: get("unknown" if step == "forgotten" else saga_id)):
+        run = await shop.run(checkout(shop.saver, pays), {"messages": ["Oslo."]}, saga_id="t")
+    assert (first.status, run.status, run.values["city"]) == ("compensated", "committed", "unknown")
+    assert [each.content for each in run.values["messages"]] == ["Tea.", "Which city?", "Oslo."]
+
+
+@pytest.mark.parametrize("saver", ["sqlite", "memory"])
+async def test_saga_that_undid_nothing_leaves_no_join_waiting(shop, saver):
+    builder = StateGraph(Order).add_node("left", lambda _: {"notes": ["left"]}).add_node("right", lambda _: None)
+    builder.add_node(pays).add_edge(["left", "right"], "pays").add_conditional_edges(START, lambda state: state["item"])
+    graph = builder.compile(shop.saver if saver == "sqlite" else InMemorySaver())
+    await shop.run(graph, {"item": "left"}, required_steps=["charge"])
+    run = await shop.run(graph, {"item": "right"}, saga_id="t")
+    assert (run.values["notes"], shop.names("t")) == (["left"], [])
+
+
+@pytest.mark.parametrize("branch", ["node", "send"])
+@pytest.mark.parametrize("as_node", [END, START], ids=["end", "start"])
+async def test_edit_does_not_keep_the_work_of_a_parallel_branch(shop, branch, as_node):
+    builder = StateGraph(Order).add_node(pays).add_node(asks)
+    builder.add_conditional_edges(START, lambda _: [Send(n, {}) if branch == "send" else n for n in ("pays", "asks")])
+    graph = builder.compile(shop.saver)
+    await shop.run(graph, {"city": "Rome"})
+    async with shop.client.attach("s") as saga:
+        await saga.abort()
+    await graph.aupdate_state(shop.config, None if as_node == END else {"city": "Oslo"}, as_node=as_node)
+    run = await shop.run(checkout(shop.saver, pays), {}, saga_id="t")
+    assert (run.values["city"], shop.names("t")) == ("Rome" if as_node == END else "Oslo", ["charge"])
+
+
+async def test_entrypoint_does_not_get_the_result_of_a_refunded_run(shop):
+    @entrypoint(shop.saver)
+    async def order(item, *, previous):
+        await buy(item)
+        return [*(previous or ()), item]
+
+    await shop.run(order, "pot", saga_id="a")
+    await shop.run(order, "tea", saga_id="b", required_steps=["ship"])
+    assert (await shop.run(order, "cup", saga_id="c")).values == ["pot", "cup"]
+
+
+async def test_pruned_thread_keeps_none_of_the_undone_work(shop):
+    graph = checkout(saver := InMemorySaver(), pays, ships)
+    await shop.run(graph, {"item": "sold-out"})
+    [stored] = [each[""] for each in saver.storage.values()]
+    for checkpoint_id in sorted(stored)[:-1]:
+        del stored[checkpoint_id]
+    await shop.run(graph, {"item": "cup"}, saga_id="t")
+    assert shop.names("t") == ["charge", "cup"]
+
+
+async def test_turn_outside_run_graph_keeps_the_state_that_it_saw(shop):
+    await shop.run(checkout(shop.saver, pays, fails), {"item": "tea"})
+    await checkout(shop.saver, lambda _: {"notes": ["hello"]}).ainvoke({}, shop.config)
+    run = await shop.run(checkout(shop.saver, ships), {}, saga_id="t")
+    assert run.values["notes"] == ["paid", "hello"]
 
 
 async def test_subgraph_with_its_own_state_forgets_a_refunded_charge(shop):
@@ -89,21 +187,23 @@ async def test_subgraph_with_its_own_state_forgets_a_refunded_charge(shop):
     assert (run.status, shop.names("cup")) == ("committed", ["charge", "cup"])
 
 
-@pytest.mark.parametrize(("when", "city"), [("before", "Oslo"), ("during", None), ("after", "Oslo")])
-async def test_edit_outside_the_failed_run_is_kept(shop, when, city):
-    async def edit(now):
+@pytest.mark.parametrize("when", ["before", "during", "command", "after", "as_failed_node"])
+async def test_edit_by_the_caller_is_kept(shop, when):
+    async def edit(now, as_node=None):
         if now == when:
-            await graph.aupdate_state(shop.config, {"city": "Oslo"})
+            await graph.aupdate_state(shop.config, {"city": "Oslo"}, as_node=as_node)
 
     graph = checkout(shop.saver, pays, ships)
     await shop.run(checkout(shop.saver, buys("pot")), {"item": "pot"}, saga_id="first")
     await edit("before")
     await shop.run(graph, {"item": "sold-out"}, interrupt_before=["n1"])
     await edit("during")
-    assert (await shop.run(graph, None)).status == "compensated"
+    resume = Command(update={"city": "Oslo"}) if when == "command" else None
+    assert (await shop.run(graph, resume)).status == "compensated"
     await edit("after")
+    await edit("as_failed_node", "n1")
     run = await shop.run(graph, {"item": "cup"}, saga_id="t")
-    assert (run.values.get("city"), run.values["notes"], shop.names("t")) == (city, ["pot", "paid"], ["charge", "cup"])
+    assert (run.values["city"], run.values["notes"], shop.names("t")) == ("Oslo", ["pot", "paid"], ["charge", "cup"])
 
 
 async def test_start_after_a_rollback_is_safe_to_repeat(shop):

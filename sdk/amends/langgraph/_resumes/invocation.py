@@ -32,7 +32,7 @@ from amends.langgraph._resumes.state_edits import Edits
 from amends.langgraph._self_check import check_langgraph
 from amends.langgraph._tasks.callbacks import Tasks
 from amends.langgraph._tasks.questions import ACCEPTED_NOTE, QUESTION_NOTE
-from amends.langgraph._tasks.run_state import PASSED_NOTE
+from amends.langgraph._tasks.run_state import PASSED_NOTE, STEP_NOTE
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.background_writes import copied
 from amends.langgraph._thread.checkpoints import (
@@ -46,7 +46,7 @@ from amends.langgraph._thread.checkpoints import (
     recorded,
 )
 from amends.langgraph._thread.restores import restore
-from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, Saga
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable
@@ -174,6 +174,13 @@ class Invocation:
             return not await Thread(self.thread.saver, self._merged, saga_id).notes(FINAL_NOTE)
         return saga.state in ROLLBACK_STATES or (saga.abort_requested and not saga.point_of_no_return_passed)
 
+    async def _has_undone(self, client: SagaClient, saga_id: str) -> bool:
+        """Before the end of a rollback, and after a purge, any step that the graph has requested counts."""
+        with suppress(SagaNotFoundError):
+            if (saga := await client.get(saga_id)).state == Saga.STATE_COMPENSATED and THREAD_LABEL in saga.labels:
+                return any(each.direction == DIRECTION_COMPENSATION or each.resolution for each in saga.intents)
+        return bool(await Thread(self.thread.saver, self._merged, saga_id).notes(STEP_NOTE))
+
     async def _is_late_repeat(self, latest: RunnableConfig) -> bool:
         """Whether the call's `checkpoint_id` was the latest at its first try and no longer is. Refuse any other one."""
         if (chosen := checkpoint_of(self._config)) in (None, checkpoint_of(latest)):
@@ -261,7 +268,7 @@ class Invocation:
         if self.is_new:
             channels = cast("Any", self._graph).channels  # an edit of a key with a reducer includes the undone work
             keys = [key for key in self._graph.stream_channels_list if isinstance(channels[key], LastValue)]
-            await restore(self.thread, partial(self._has_rolled_back, client), keys)
+            await restore(self.thread, partial(self._has_rolled_back, client), partial(self._has_undone, client), keys)
 
     async def prepare(self) -> None:
         """Turn the input for a thread that already runs this saga into one that is safe to repeat."""
@@ -301,7 +308,7 @@ class Invocation:
             if (await self.thread.edits(namespace))[-1].checkpoint["id"] < head.checkpoint["id"]:
                 raise GraphRunError(f"subgraph {namespace!r} was forked outside run_graph; {TIME_TRAVEL}")
             await self._edits.check(namespace)
-        if RESUME_CHANNEL in command_writes(await self.thread.get("", checkpoint_of(state.config))):
+        if RESUME_CHANNEL in dict(command_writes(await self.thread.get("", checkpoint_of(state.config)))):
             raise GraphRunError(
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
                 "call update_state(config, None) and resume with None to get the questions again"

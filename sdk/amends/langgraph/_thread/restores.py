@@ -1,4 +1,4 @@
-"""Returns a thread to its state from before a rollback, so that the next saga does not build on undone work.
+"""Removes undone work from a thread, so that the next saga does not build on it.
 
 The root graph and each subgraph with `checkpointer=True` get a fork, as `update_state(as_node="__copy__")` writes one.
 The checkpoints of the failed run stay in the thread's history.
@@ -6,53 +6,54 @@ The checkpoints of the failed run stay in the thread's history.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Awaitable, Callable, Container
+from itertools import pairwise
+from typing import Any, cast
 from uuid import UUID
 
-from langgraph.checkpoint.base import copy_checkpoint, empty_checkpoint
+from langgraph.checkpoint.base import CheckpointTuple, copy_checkpoint
 
-from amends.langgraph._internals import fork_metadata, has_stopped_task
-from amends.langgraph._thread.checkpoints import SAGA_KEY, UNDONE_KEY, checkpoint_of, recorded
+from amends.langgraph._internals import SENDS_CHANNEL, command_writes, fork_metadata, is_from_caller, triggers
+from amends.langgraph._thread.checkpoints import SAGA_KEY, UNDONE_KEY, Thread, checkpoint_of, recorded
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from amends.langgraph._thread.checkpoints import Thread
+_SagaTest = Callable[[str], Awaitable[bool]]
 
 
 async def restore(
-    thread: Thread, has_rolled_back: Callable[[str], Awaitable[bool]], keys: Iterable[str], namespace: str = ""
+    thread: Thread, has_rolled_back: _SagaTest, has_undone: _SagaTest, keys: Container[str], namespace: str = ""
 ) -> None:
-    """Fork a graph from before its latest sagas, if they have rolled back. This is safe to repeat.
-
-    Args:
-        thread: The thread of the new saga.
-        has_rolled_back: Takes the id of a saga.
-        keys: The state keys that keep the value of an `update_state` after the failed run.
-        namespace: The graph. The root graph restores its subgraphs first, so that a repeat finds them after a crash.
-    """
-    head = base = await thread.get(namespace)
-    undone, last, start = list[str](), None, None
+    """Fork a graph if its latest sagas have rolled back. The caller's later writes to `keys` stay. Safe to repeat."""
+    undone, path, count, base = dict[str, bool](), list[CheckpointTuple](), 1, await thread.get(namespace)
     while base is not None and (SAGA_KEY in base.metadata or base.metadata.get("source") == "update"):
         if (saga_id := recorded(base, SAGA_KEY)) and saga_id not in undone:
             if not await has_rolled_back(saga_id):
                 break
-            undone.append(saga_id)
-        last = last or (base if saga_id or has_stopped_task(base) else None)
+            undone[saga_id] = await has_undone(saga_id)
+        path.append(base)
+        count = len(path) if undone.get(saga_id) else count
         base = await thread.saver.aget_tuple(base.parent_config) if base.parent_config else None
-        start = base if saga_id else start  # an edit from before the saga stays
-    if head is None or last is None or not undone:
+    if not undone:
         return
     for name in {name for each in undone if not namespace for name in await thread.heads(each)}:
-        if name and ":" not in name:  # no other saga uses a namespace with a task id
-            await restore(thread, has_rolled_back, (), name)
-    fork = copy_checkpoint(start.checkpoint) if start else empty_checkpoint()
+        if name and ":" not in name:  # before the root graph, so that a repeat finds the subgraph after a crash
+            await restore(thread, has_rolled_back, has_undone, (), name)
+    head, path = path[0].checkpoint, path[:count][::-1]  # from the input of the oldest saga that has undone a step
+    is_pruned = any(undone.values()) and path[0].metadata.get("source") != "input"
+    if not namespace and path[1:] and is_from_caller(path[1], path[0]):  # a subgraph's input comes from a node
+        del path[0]
+    start, edits = path[0], dict(command_writes(path[0]))
+    for parent, each in pairwise(path):
+        before, after = parent.checkpoint["channel_versions"], each.checkpoint["channel_versions"]
+        values = each.checkpoint["channel_values"] if is_from_caller(each, parent) else {}
+        edits |= {key: values[key] for key in values if after.get(key) != before.get(key)} | dict(command_writes(each))
+    fork, edits = copy_checkpoint(start.checkpoint), {key: edits[key] for key in edits if key in keys}
+    dropped = fork["channel_values"].keys() & (
+        fork["channel_values"] if is_pruned else {*triggers(start), SENDS_CHANNEL}
+    )
+    version = thread.saver.get_next_version(max(head["channel_versions"].values(), default=None), None)
+    fork["channel_versions"].update(changed := dict.fromkeys([*dropped, *edits], version))
+    fork["channel_values"] = {key: value for key, value in fork["channel_values"].items() if key not in dropped} | edits
     # The id follows that of the head directly, so a duplicate start writes the same fork and hides no later checkpoint.
-    fork.update({"id": str(UUID(int=UUID(head.checkpoint["id"]).int + 1)), "v": head.checkpoint["v"]})
-    values, versions = head.checkpoint["channel_values"], head.checkpoint["channel_versions"]
-    for key in keys:
-        if key in values and versions.get(key) != last.checkpoint["channel_versions"].get(key):
-            fork["channel_values"][key], fork["channel_versions"][key] = values[key], versions[key]
-    parent_id = checkpoint_of(start.parent_config or {}) if start else None
-    metadata = cast("Any", {**fork_metadata(start), UNDONE_KEY: undone[0]})
-    await thread.saver.aput(thread.at(parent_id, namespace), fork, metadata, {})
+    fork["id"] = str(UUID(int=UUID(head["id"]).int + 1))
+    metadata = cast("Any", {**fork_metadata(start), UNDONE_KEY: next(iter(undone))})
+    await thread.saver.aput(thread.at(checkpoint_of(start.parent_config or {}), namespace), fork, metadata, changed)
