@@ -6,15 +6,12 @@ On a shared ledger another node may take the registration, so the default versio
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
-from amends._shared.threads import to_thread
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.validation.registration import capped_version_of
 from amends_coordinator.engine.commands import ShieldedTasks
 from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
@@ -88,15 +85,6 @@ class KnownDefinitions:
             return [self._catalog.plan(each) for each in self._catalog.family(stored)]
         except DescriptorError as error:
             raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
-
-    async def prefer_stored(self, candidate: StoredDefinition) -> StoredDefinition:
-        """Return what an older release stored for the same definition, if any, so that it keeps its version."""
-        with suppress(DefinitionNotFoundError, UnreadableDefinitionError):
-            await self.get(candidate.name, candidate.version)
-            return candidate
-        with suppress(DefinitionNotFoundError, UnreadableDefinitionError):
-            return await self.get(candidate.name, await to_thread(capped_version_of, candidate.content))
-        return candidate
 
     async def register(
         self, definition: StoredDefinition, *, make_default: bool, registrant: Registrant = ANONYMOUS

@@ -24,7 +24,7 @@ from amends._client.arguments import pack
 from amends.http import send
 from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from amends.v1.saga_service_pb2 import StartSagaRequest
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, StartSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.ledger.factory import upgrade
 from tests.support.ledger.servers import ask
@@ -236,6 +236,12 @@ async def test_pinned_version_runs_on_both_nodes(third_release, postgres_databas
             await (await client.start(saga, Payment(), saga_id=saga_id)).result(BOUND)
             return (await client.get(saga_id)).definition_version
 
+    async def limit_s(address, version):
+        async with grpc.aio.insecure_channel(address) as channel:
+            request = GetSagaDefinitionRequest(name=saga.name, version=version)
+            found = await SagaServiceStub(channel).GetSagaDefinition(request)
+        return found.definition.steps[0].action.retry.maximum_requested_delay.seconds
+
     await asyncio.to_thread(upgrade, postgres_database)
     old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(third_release))
     await old.start()
@@ -246,6 +252,9 @@ async def test_pinned_version_runs_on_both_nodes(third_release, postgres_databas
             await server.announced()
             pinned = await run({"old": old, "new": new}[first].address, "first")
             assert [await run(old.address, "old", pinned), await run(new.address, "new", pinned)] == [pinned] * 2
-            assert await run(new.address, "registered") == pinned
+            registered = await run(new.address, "registered")
+            assert (registered == pinned) == (first == "new")
+            limits_s = [await limit_s(new.address, version) for version in (pinned, registered)]
+            assert limits_s == [3_600 if first == "new" else 0, 3_600]
     finally:
         await old.kill()

@@ -198,16 +198,6 @@ def dead_letter_saga(resolved: pb.SagaDefinition) -> pb.SagaDefinition:
     return derived
 
 
-def capped_version_of(content: bytes) -> str:
-    """Return the version of a resolved definition without `maximum_requested_delay`, as older releases stored it."""
-    capped = pb.SagaDefinition.FromString(content)
-    for step in (*capped.steps, *capped.on_compensated):
-        for call in (step.action, step.compensation, step.lookup):
-            if call.retry.HasField("maximum_requested_delay"):
-                call.retry.ClearField("maximum_requested_delay")
-    return version_of(capped)
-
-
 def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violations: ViolationList) -> Schema:
     """Merge the definition's own files with the participants' files that it uses.
 

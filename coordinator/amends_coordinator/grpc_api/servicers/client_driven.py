@@ -144,7 +144,7 @@ class TemplateCache:
         if (stored := cache.get(key)) is None:
             async with self._resolving:
                 if (stored := cache.get(key)) is None:
-                    candidate = await self._definitions.prefer_stored(await to_thread(self._resolved, resolve))
+                    candidate = await to_thread(self._resolved, resolve)
                     stored = cache[key] = await self._definitions.register(candidate, make_default=False)
         return stored
 

@@ -97,7 +97,6 @@ class SagaService:
         # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
             candidate = await to_thread(self._resolved, request.definition, self._registry.type_sources(), registered)
-        candidate = await self._definitions.prefer_stored(candidate)
         plans = await to_thread(self._definitions.plans, candidate)
         require_plans(current_caller.get().principal, plans, self._registry.possible_services)
         registrant = await self._registrant(candidate, context, make_default=request.make_default)
