@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import warnings
-from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from functools import cache
+from threading import Lock
 from typing import TYPE_CHECKING, Any
 
 import google.adk
@@ -45,6 +45,7 @@ log = logging.getLogger("amends.adk")
 
 TESTED_VERSION = "2.17"
 _ADVICE = f'upgrade amends, or run: pip install "google-adk=={TESTED_VERSION}.*"'
+_CHECKING = Lock()  # Overlapping `catch_warnings` blocks would leave their filter behind.
 
 
 @cache
@@ -53,9 +54,8 @@ def check_adk() -> None:
     version = google.adk.__version__
     refusal = f"amends.adk cannot follow google-adk {version}, which fails its self-check"
     try:
-        # A thread has neither the caller's event loop nor its context. ADK warns about its own experimental features.
-        with warnings.catch_warnings(action="ignore"), ThreadPoolExecutor(1) as thread:
-            results = thread.submit(asyncio.run, _probe()).result()
+        with _CHECKING, warnings.catch_warnings(action="ignore"):  # ADK warns about its own experimental features.
+            results = asyncio.run(_probe())
     except Exception as error:
         raise AmendsError(f"{refusal}: {_ADVICE}") from error
     if failed := [name for name, is_right in results.items() if not is_right]:

@@ -250,7 +250,8 @@ class SagaSequence(NodeAgent):
             yield self._end(ctx, {})
 
     async def _run_saga(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
-        check_adk()
+        if not check_adk.cache_info().currsize:  # `to_thread` would give the check the caller's context.
+            await asyncio.get_running_loop().run_in_executor(None, check_adk)
         serialize_appends(ctx.session_service)
         keep_metadata(ctx.plugin_manager)
         await load_invocation(ctx)

@@ -387,7 +387,8 @@ class FreshState(Mapping[str, Any]):
         if key.startswith("temp:") and key not in self._state:
             raise StaleInputError(f"the state key {key!r} is not set, and ADK drops a temp: key at each pause")
         if event is None:
-            raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
+            advice = ": to read an earlier turn's value, use request=" * (events is self._all and key in self._state)
+            raise StaleInputError(f"no agent wrote the state key {key!r} in this run{advice}")
         if self._is_used(event, key):
             raise StaleInputError(f"{event.author} did not write the state key {key!r} again")
         return event

@@ -1,8 +1,10 @@
 """A sequence matches its required tools exactly, can be copied, and refuses an ADK that it cannot follow."""
 
+import asyncio
 import re
 import subprocess
 import sys
+import threading
 from copy import deepcopy
 from typing import Any
 
@@ -13,7 +15,7 @@ from google.adk.tools import agent_tool
 from google.adk.workflow import _errors
 
 from amends import AmendsError
-from amends.adk import _internals, current_saga, saga_stage, saga_tool
+from amends.adk import _internals, _self_check, current_saga, saga_stage, saga_tool
 from amends.adk._records.history import ancestors
 from amends.adk._self_check import check_adk
 from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
@@ -113,6 +115,19 @@ async def test_untested_minor_version_warns_once_and_runs(chat, monkeypatch, cap
     order = chat.sequence(stage("a"))
     assert [await chat.start(order), await chat.start(order)] == [COMMITTED] * 2
     assert [version in each.message for each in caplog.records if each.levelname != "INFO"] == [True] * warnings
+
+
+@pytest.mark.usefixtures("unchecked")
+@rehearsed
+async def test_event_loop_runs_during_the_self_check(chat, monkeypatch):
+    loop, has_run = asyncio.get_running_loop(), threading.Event()
+
+    async def probe():
+        loop.call_soon_threadsafe(has_run.set)
+        return {"the caller's loop runs": has_run.wait(30)}
+
+    monkeypatch.setattr(_self_check, "_probe", probe)
+    assert (await chat.start(chat.sequence(stage("a"))), has_run.is_set()) == (COMMITTED, True)
 
 
 @pytest.mark.slow

@@ -70,6 +70,24 @@ async def test_cart_of_a_saga_that_may_still_commit_is_refused(chat):
     assert "another order's" in (await chat.send("again"))[1]
 
 
+@rehearsed
+async def test_input_key_of_an_earlier_turn_is_refused_with_advice(chat):
+    root, buy = shop(chat.sequence(saga_stage(work, input_key="cart")), "router")
+    for call in (storing("cart", "tea"), buy):
+        root.model.calls.append(call)
+        await chat.start(root)
+    assert (chat.state["saga_reason"].endswith("use request="), effects) == (True, [])
+
+
+@rehearsed
+async def test_cart_that_the_sequence_fills_survives_in_a_user_key(chat):
+    clerk = agent("clerk", storing("user:cart", "tea"), storing("address", "rejected"), tool=store)
+    order = chat.sequence(clerk, saga_stage(work, request=lambda state: Job(state["user:cart"])), reading("address"))
+    assert "no thanks" in (await chat.start(order))[1]
+    clerk.model.calls.append(storing("address", "Oslo"))
+    assert (await chat.start(order), effects) == (COMMITTED, ["tea", "undo tea", "tea", "Oslo"])
+
+
 class Cashier(BaseAgent):
     async def _run_async_impl(self, ctx):
         if not ctx.session.state.get("paid"):
