@@ -50,6 +50,7 @@ class Exchange:
         began: The client passed a request to its transport. It may have been an authentication flow's.
         written: The transport began to write the request. Only httpx's own transports report this.
         response: The response, as soon as its headers arrived.
+        token_response: The last response to a request of an authentication flow.
         error: What ended the exchange early.
     """
 
@@ -63,6 +64,7 @@ class Exchange:
     began: bool = False
     written: bool = False
     response: httpx.Response | None = None
+    token_response: httpx.Response | None = None
     error: BaseException | None = None
     _request: httpx.Request | None = None
     _is_traced: bool = False
@@ -96,6 +98,7 @@ class Exchange:
     def on_response(self, response: httpx.Response) -> bool:
         """Record a response, and return whether it answers the request."""
         if response.request is not self._request or self._ended.is_set():
+            self.token_response = response
             return False
         response.stream = _body_class(self.library)(response, self._ended)
         self.response = response

@@ -12,7 +12,6 @@ from typing import Any, TypedDict, cast
 import httpx
 
 from amends._client.effect import SagaEffect
-from amends.http._libraries import classes
 
 KEY_HEADER = "Idempotency-Key"
 DEADLINE_HEADER = "Request-Timeout-Ms"
@@ -105,20 +104,13 @@ def check(method: object, options: SendOptions) -> None:
     _check_keys(options)
 
 
-def header_pairs(options: SendOptions) -> list[tuple[str, str]]:
-    """Return the caller's headers. Their values are not encoded yet, because that may fail."""
-    headers: Any = options.get("headers") or ()
-    if isinstance(headers, classes("Headers")):
-        return list(headers.raw)
-    return list(headers.items() if hasattr(headers, "items") else headers)
-
-
 def _check_keys(options: SendOptions) -> None:
     key_header = options.get("key_header", KEY_HEADER)
     for header in (key_header, options.get("deadline_header")):
         if header is not None and not _TOKEN.fullmatch(header):
             raise ValueError(f"{header!r} is not a header name")
-    if key_header is not None and key_header in httpx.Headers([(name, "") for name, _ in header_pairs(options)]):
+    names = {name.lower() for name in dict(cast("Any", options.get("headers") or ()))}  # a value may not be encodable
+    if key_header is not None and names & {key_header.lower(), key_header.lower().encode()}:
         raise ValueError(
             f"send() sets {key_header} itself: remove it from headers. Pass use_action_key=True for the action's key, "
             "or key_header=None to send a key of your own"

@@ -18,7 +18,7 @@ from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 import httpx
@@ -83,20 +83,19 @@ def invalid_url(method: str) -> WiringFault:
     return WiringFault(f"{method} was not sent: its URL is invalid; check the client's base_url and the scheme")
 
 
-def unsent(what: str, error: BaseException) -> NotDone:
+def unsent(what: str, error: BaseException, token_response: httpx.Response | None = None) -> NotDone:
     """Return the outcome of an error that came before the request was written, or from its authentication flow."""
     if isinstance(error, NotDone):
         return error
     text = f"{what} was not sent: {_name(error)}"
-    if isinstance(error, classes("HTTPStatusError")):  # from a token endpoint
-        response = cast("httpx.HTTPStatusError", error).response
-        if response.is_server_error or response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
-            return TryLater(text, retry_after(response.headers))
-    elif isinstance(error, classes("ProxyError")) and str(error).startswith(("401", "403", "407")):
+    response = cast("Any", error).response if isinstance(error, classes("HTTPStatusError")) else token_response
+    if response is not None and (response.is_server_error or response.status_code == HTTPStatus.TOO_MANY_REQUESTS):
+        return TryLater(text, retry_after(response.headers))
+    if isinstance(error, classes("ProxyError")) and str(error).startswith(("401", "403", "407")):
         return WiringFault(f"{text}; check the proxy's credentials", code=grpc.StatusCode.UNAUTHENTICATED)
-    elif isinstance(error, classes("LocalProtocolError")):
+    if isinstance(error, classes("LocalProtocolError")):
         return WiringFault(f"{text}; check for a header, such as an API key, that is empty or ends in a newline")
-    elif isinstance(error, (OSError, *classes("TransportError"))):
+    if isinstance(error, (OSError, *classes("TransportError"))):
         return TryLater(text)
     return WiringFault(f"{text}; check the request's arguments and the client's credentials")
 
@@ -127,7 +126,7 @@ class Classifier:
             if isinstance(error, classes("UnsupportedProtocol", "InvalidURL")):
                 return invalid_url(exchange.method)
             if exchange.is_unsent or isinstance(error, classes(*_NOT_CONNECTED)):
-                return unsent(self._what, error)
+                return unsent(self._what, error, exchange.token_response)
         return HttpOutcomeUnknownError(f"{self._what} may have run: {_name(error)}")
 
     def _success(self, response: httpx.Response, exchange: Exchange) -> Result:

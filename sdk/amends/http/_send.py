@@ -25,7 +25,6 @@ from amends.http._options import (
     SAFE_METHODS,
     SendOptions,
     check,
-    header_pairs,
 )
 from amends.http._outcomes import Classifier, HttpOutcomeUnknownError, Result, describe, invalid_url, unsent
 from amends.http._writes import State, Write, Writes
@@ -283,7 +282,7 @@ class _Call:
     def _arguments(self, timeout_s: float | None) -> dict[str, Any]:
         options = self._options
         headers = self._library.Headers(self._scope.trace_headers())
-        headers.update(header_pairs(options))
+        headers.update(options.get("headers"))
         if (key_header := options.get("key_header", KEY_HEADER)) and self._key:
             headers[key_header] = self._key
         if (deadline_header := options.get("deadline_header", DEADLINE_HEADER)) and timeout_s is not None:

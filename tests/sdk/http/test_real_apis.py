@@ -181,6 +181,14 @@ def test_sync_authlib_client_in_a_pivot(api, script, outcome):
     assert len(api.bookings) == (outcome == "Committed")
 
 
+async def test_rate_limit_of_a_token_endpoint_sets_the_delay(api):
+    api.script.append(reply(429, b'{"error": "too_many_requests"}', Retry_After="20"))
+    async with oauth(AsyncOAuth2Client, api) as client:
+        with step_context(a_step()), pytest.raises(TryLater) as raised:
+            await send(client, "POST", "/bookings")
+    assert (raised.value.retry_after, len(api.seen)) == (timedelta(seconds=20), 1)
+
+
 async def test_async_authlib_client_keeps_its_renewed_token(api):
     async def attempt(timeout_s=30):
         with step_context(a_step(timeout_s=timeout_s)):

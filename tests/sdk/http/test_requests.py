@@ -351,6 +351,7 @@ def test_transport_does_not_resend(call, api, first, outcome):
         ({"key_lifetime": -DAY}, "positive"),
         ({"key_header": "two words"}, "header name"),
         ({"headers": {"idempotency-key": "1"}}, "sets Idempotency-Key itself"),
+        ({"headers": [(b"IDEMPOTENCY-KEY", b"1")]}, "sets Idempotency-Key itself"),
         ({"follow_redirects": True}, "unexpected keyword"),
         ({"json": object()}, "not JSON serializable"),
         ({"method": "/bookings"}, "HTTP method"),
