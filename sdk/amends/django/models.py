@@ -6,7 +6,7 @@ amends reads and writes the tables with SQL, because it needs row counts and sto
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
 from django.db import connections, models
 from django.db.models.functions import Now
@@ -15,9 +15,6 @@ if TYPE_CHECKING:
     _TextField = models.TextField[str, str]
 else:
     _TextField = models.TextField
-
-_POSTGRESQL_OR_SQLITE = ["supports_partial_indexes"]
-"""Django's other backends lack this feature, so migrations and test databases leave the tables out there."""
 
 
 class _Rows(models.QuerySet[Any]):
@@ -28,8 +25,14 @@ class _Rows(models.QuerySet[Any]):
         return rows if alias is None or connections[alias].features.supports_partial_indexes else rows.none()
 
 
-def _manager() -> Any:
-    return _Rows.as_manager()
+class _Table(models.Model):
+    objects: ClassVar[models.Manager[Self]] = cast("Any", _Rows.as_manager())
+
+    class Meta:
+        abstract = True
+        base_manager_name = "objects"
+        default_permissions = ()
+        required_db_features = ["supports_partial_indexes"]  # Only PostgreSQL and SQLite get the tables.
 
 
 class JsonTextField(_TextField):
@@ -42,7 +45,7 @@ class JsonTextField(_TextField):
         return value if isinstance(value, str) else json.dumps(value)
 
 
-class BarrierRow(models.Model):
+class BarrierRow(_Table):
     """A key that ran, was rejected, or must never run."""
 
     pk = models.CompositePrimaryKey("ledger", "key")
@@ -62,32 +65,22 @@ class BarrierRow(models.Model):
     step_time = models.DateTimeField()
     create_time = models.DateTimeField(db_default=Now())
 
-    objects: ClassVar[models.Manager[Self]] = _manager()
-
-    class Meta:
+    class Meta(_Table.Meta):
         db_table = "amends_barrier"
         indexes = [models.Index(fields=["step_time"], name="amends_barrier_step_time")]
-        base_manager_name = "objects"
-        default_permissions = ()
-        required_db_features = _POSTGRESQL_OR_SQLITE
 
 
-class BarrierHorizon(models.Model):
+class BarrierHorizon(_Table):
     """The time before which barrier rows may have been purged."""
 
     id = models.SmallIntegerField(primary_key=True)
     forgotten_before = models.DateTimeField()
 
-    objects: ClassVar[models.Manager[Self]] = _manager()
-
-    class Meta:
+    class Meta(_Table.Meta):
         db_table = "amends_barrier_horizon"
-        base_manager_name = "objects"
-        default_permissions = ()
-        required_db_features = _POSTGRESQL_OR_SQLITE
 
 
-class OutboxEvent(models.Model):
+class OutboxEvent(_Table):
     """An undelivered event. The `key` of a saga start is the saga's id."""
 
     id = models.BigAutoField(primary_key=True)
@@ -104,27 +97,17 @@ class OutboxEvent(models.Model):
     attempt_count = models.IntegerField()
     last_error = models.TextField(null=True)
 
-    objects: ClassVar[models.Manager[Self]] = _manager()
-
-    class Meta:
+    class Meta(_Table.Meta):
         db_table = "amends_outbox"
         indexes = [models.Index(fields=["key", "id"], name="amends_outbox_key")]
-        base_manager_name = "objects"
-        default_permissions = ()
-        required_db_features = _POSTGRESQL_OR_SQLITE
 
 
-class RelayLease(models.Model):
+class RelayLease(_Table):
     """The lease of the relay that delivers."""
 
     name = models.TextField(primary_key=True)
     holder = models.TextField()
     expire_s = models.FloatField()
 
-    objects: ClassVar[models.Manager[Self]] = _manager()
-
-    class Meta:
+    class Meta(_Table.Meta):
         db_table = "amends_outbox_relay"
-        base_manager_name = "objects"
-        default_permissions = ()
-        required_db_features = _POSTGRESQL_OR_SQLITE

@@ -52,8 +52,7 @@ async def check_langgraph() -> None:
         raise refusal from error
     if not all(results):
         raise refusal
-    if not _passed:  # a concurrent call may have warned
-        warn_if_untested(log, "langgraph", version, TESTED_VERSION)
+    warn_if_untested(log, "langgraph", version, TESTED_VERSION)
     _passed = True
 
 

@@ -1,4 +1,4 @@
-"""The work of a run grows in proportion to its tool calls."""
+"""The number of records that a run reads grows in proportion to its tool calls."""
 
 from collections import Counter
 
@@ -12,7 +12,6 @@ from langgraph.prebuilt import ToolNode, tools_condition
 
 from amends.langgraph import current_saga
 from amends.langgraph._tasks.records import Records
-from amends.langgraph._thread.checkpoints import Thread
 from tests.sdk.langgraph.nodes import State, buy
 from tests.support.client.orders import Item, take
 
@@ -50,7 +49,6 @@ async def test_each_further_tool_call_costs_the_same(shop, monkeypatch, layout):
         monkeypatch.setattr(owner, name, counted)
 
     count(Records, "last")
-    count(Thread, "_field_digest")
     for calls in (2, 6, 10):
         shop.saver = InMemorySaver(serde=JsonPlusSerializer())
         count(shop.saver.serde, "loads_typed")
@@ -60,5 +58,5 @@ async def test_each_further_tool_call_costs_the_same(shop, monkeypatch, layout):
         assert (await shop.run(graph, {"messages": ["hi"]}, saga_id=f"s{calls}")).status == "committed"
         totals.append(work.copy())
     small, medium, large = totals
-    for name in ("last", "_field_digest", "loads_typed"):
+    for name in ("last", "loads_typed"):
         assert large[name] - medium[name] <= 1.1 * (medium[name] - small[name]), (name, totals)

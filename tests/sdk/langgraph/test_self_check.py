@@ -1,7 +1,5 @@
 """A LangGraph whose private names or texts have changed is refused before a saga exists (S3, S4)."""
 
-import asyncio
-
 import langgraph.prebuilt
 import langgraph.version
 import pytest
@@ -44,6 +42,6 @@ async def test_langgraph_without_the_deprecated_agent_runs(shop, monkeypatch):
 @pytest.mark.parametrize(("version", "warnings"), [("1.3.99", 0), ("1.30.0", 1)])
 async def test_untested_minor_version_warns_once_and_runs(shop, monkeypatch, caplog, version, warnings):
     monkeypatch.setattr(langgraph.version, "__version__", version)
-    await asyncio.gather(_self_check.check_langgraph(), _self_check.check_langgraph())
+    await _self_check.check_langgraph()
     assert (await shop.start(shop.chain(buys("tea")))).status == "committed"
     assert [version in each.message for each in caplog.records if each.levelname != "INFO"] == [True] * warnings

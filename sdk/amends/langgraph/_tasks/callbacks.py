@@ -157,7 +157,7 @@ class Tasks(GraphCallbackHandler):
                 self.state.tree.replace(failed.run_id)
                 caller.sources[failed.task] = failed.run_id
             replayed = {each.arguments for each in self.state.records.last(task) if not each.failed}
-            if replayed - {digest} and (USED_NOTE, (caller.task, task)) in self.state.notes:
+            if replayed - {digest} and self.state.has_note(USED_NOTE, caller.task, task):
                 self.state.refuse(caller, reasons.CHANGED_INPUT)
 
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
@@ -173,7 +173,7 @@ class Tasks(GraphCallbackHandler):
         attempt.sources[namespace] = event.run_id
         if event.run_id in self._plain_runs:  # its answer replaces a stored one
             self.state.note(PLAIN_NOTE, event.checkpoint_id)
-        elif (PLAIN_NOTE, (event.checkpoint_id,)) in self.state.notes:
+        elif self.state.has_note(PLAIN_NOTE, event.checkpoint_id):
             raise self.state.refuse(attempt, reasons.REUSED)
         self._subgraphs.check_input(attempt, namespace, event.run_id)
         if namespace in self.breakpoints:

@@ -33,7 +33,6 @@ class RunState:
     Attributes:
         attempts: The attempt in which each runnable or tool runs, by run id.
         errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
-        notes: The kind and value of each note.
     """
 
     def __init__(self, thread: Thread, on_note: Callable[[], None]) -> None:
@@ -43,7 +42,6 @@ class RunState:
         self.attempts: dict[UUID | None, Attempt] = {}
         self.tool_calls: dict[UUID | None, ToolCall] = {}
         self.errors: dict[str, GraphRunError] = {}
-        self.notes = set[tuple[str, tuple[object, ...]]]()
         self._by_kind: dict[str, dict[tuple[object, ...], None]] = {}
         self._unstored = deque[tuple[str, tuple[object, ...]]]()
 
@@ -70,15 +68,14 @@ class RunState:
             return uuid4().hex  # nothing shows that it equals another value
 
     def note(self, kind: str, *value: object) -> None:
-        if (kind, value) not in self.notes:
+        if not self.has_note(kind, *value):
             self._unstored.append((kind, value))
-            self._add(kind, value)
-        if (kind, value) in self._unstored.copy():
+            self._by_kind.setdefault(kind, {})[value] = None
+        if (kind, value) in self._unstored.copy():  # another thread may change it
             self._on_note()
 
-    def _add(self, kind: str, value: tuple[object, ...]) -> None:
-        self._by_kind.setdefault(kind, {})[value] = None
-        self.notes.add((kind, value))
+    def has_note(self, kind: str, *value: object) -> bool:
+        return value in self._by_kind.get(kind, ())
 
     def noted(self, kind: str) -> list[tuple[Any, ...]]:
         return list(self._by_kind.get(kind, ()))
@@ -86,7 +83,7 @@ class RunState:
     async def recall_notes(self) -> None:
         for kind in (PLAIN_NOTE, INPUT_NOTE, USED_NOTE, STOPPED_NOTE, REJECTED_NOTE, RETRIED_NOTE, TRIES_NOTE):
             for value in await self.thread.notes(kind):
-                self._add(kind, tuple(value))
+                self._by_kind.setdefault(kind, {})[tuple(value)] = None
 
     async def store_notes(self) -> None:
         """Store the questions, the plain answers that nodes gave, and the supersteps that subgraphs have entered.

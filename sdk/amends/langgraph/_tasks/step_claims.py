@@ -70,7 +70,7 @@ class StepClaims:
 
     def is_rejected(self, step: str, key: str) -> bool:
         """Whether this call was rejected under this name before a restart."""
-        return (REJECTED_NOTE, (step, key)) in self._state.notes
+        return self._state.has_note(REJECTED_NOTE, step, key)
 
     async def name_read(self, step: str, key: str) -> str:
         """Return the name for a read-only call. Each call after the first gets a suffix, so that it reads again."""

@@ -70,7 +70,7 @@ class Subgraphs:
         earlier = {value[2] for value in self._state.noted(INPUT_NOTE) if value[:2] == call}
         if earlier - {caller.inputs[run_id]}:
             caller.changed.add(namespace)
-            if (USED_NOTE, call) in self._state.notes:
+            if self._state.has_note(USED_NOTE, *call):
                 raise self._state.refuse(caller, reasons.CHANGED_INPUT)
 
     def skip_failed_calls(self, task: str, call: Mapping[str, Any], counter: str) -> int:

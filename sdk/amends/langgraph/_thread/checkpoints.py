@@ -51,7 +51,6 @@ class Thread:
             raise GraphRunError('config needs {"configurable": {"thread_id": ...}}')
         self.id, self._saga_id = str(thread_id), saga_id
         self._input: RunnableConfig | None = None
-        self._message_digests: dict[tuple[str, bytes], str] = {}
         self._parents: dict[tuple[str, str | None], str | None] = {}
         """The parent of each superstep's checkpoint that `unknown_nodes` has loaded, by namespace and id."""
         self._end_namespace = f"amends_end:{uuid5(NAMESPACE_OID, saga_id)}"
@@ -72,14 +71,6 @@ class Thread:
             classes: False hashes models and dataclasses as dicts of their fields.
             stored: False also accepts tools and protobuf messages, for arguments that LangGraph does not store.
         """
-        if classes and isinstance(value, BaseMessage):  # each superstep hashes the whole conversation again
-            with suppress(TypeError):
-                if (key := self._serde.dumps_typed(value)) not in self._message_digests:
-                    self._message_digests[key] = self._digest(value, classes=classes, stored=stored)
-                return self._message_digests[key]
-        return self._digest(value, classes=classes, stored=stored)
-
-    def _digest(self, value: object, *, classes: bool, stored: bool) -> str:
         item: Any = value
         attributes: object = None
         digest = partial(self.digest, classes=classes, stored=stored)
