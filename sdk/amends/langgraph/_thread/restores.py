@@ -50,8 +50,9 @@ async def restore(
     dropped = fork["channel_values"].keys() & (
         fork["channel_values"] if is_pruned else {*triggers(start), SENDS_CHANNEL}
     )
-    version = cast("Any", thread.saver).get_next_version(max(head["channel_versions"].values(), default=None), None)
-    fork["channel_versions"].update(changed := dict.fromkeys([*dropped, *edits], version))
+    version = thread.saver.get_next_version(max(head["channel_versions"].values(), default=None), None)
+    changed: dict[str, Any] = dict.fromkeys([*dropped, *edits], version)
+    fork["channel_versions"].update(changed)
     fork["channel_values"] = {key: value for key, value in fork["channel_values"].items() if key not in dropped} | edits
     # The id follows that of the head directly, so a duplicate start writes the same fork and hides no later checkpoint.
     fork["id"] = str(UUID(int=UUID(head["id"]).int + 1))
