@@ -38,6 +38,7 @@ from amends._definition.steps import (
 from amends._definition.templates import Template, make_template
 from amends._definition.validation import check_output, checked_step
 from amends._definition.waits import OnTimeout, check_timers, declaring_sagas, sleep_form, wait_form
+from amends._shared.child_sagas import default_timeout_us
 from amends._shared.waits import DEFAULT_SAGA_TIMEOUT
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
@@ -756,12 +757,9 @@ class Saga(Generic[In, Out]):
 
 def timeout_of(saga: Saga[Any, Any]) -> timedelta:
     """Return a saga's timeout, or the default that registration gives it."""
-    ends: dict[str, timedelta] = {}
-    for step in () if saga.timeout else saga.steps:
-        child = child_of(step)
-        own = timeout_of(child.saga) if child and not child.detached else timedelta()
-        ends[step.name] = own + max((ends[each.name] for each in step.after), default=timedelta())
-    return saga.timeout or min(DEFAULT_SAGA_TIMEOUT + max(ends.values(), default=timedelta()), timedelta(days=366))
+    if saga.timeout or not any(map(child_of, saga.steps)):  # A client-driven saga has no `definition()`.
+        return saga.timeout or DEFAULT_SAGA_TIMEOUT
+    return timedelta(microseconds=default_timeout_us(saga.definition()))
 
 
 def has_handler(saga: Saga[Any, Any]) -> bool:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+from math import ceil
 from typing import TYPE_CHECKING
+
+from amends._shared.step_forms import MAX_ITEMS
+from amends._shared.waits import DEFAULT_SAGA_TIMEOUT, LONGEST_SAGA_US
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from amends.v1.saga_definition_pb2 import Call, SagaDefinition
+    from amends.v1.saga_definition_pb2 import Call, SagaDefinition, Step
 
 DEAD_LETTER_PREFIX = "dead-letter::"
 """This and a definition's name is the name of the saga that calls its `on_dead_letter` step."""
@@ -32,3 +37,19 @@ def descendants(definition: SagaDefinition) -> Iterator[SagaDefinition]:
 def is_reference(child: SagaDefinition) -> bool:
     """Whether a child only names a registered definition."""
     return bool(child.name) and all(field.name in ("name", "version") for field, _ in child.ListFields())
+
+
+def awaited_child(step: Step) -> SagaDefinition | None:
+    """Return the saga whose end a step's action waits for, if any."""
+    return step.action.saga if step.action.HasField("saga") and not step.action.detached else None
+
+
+def default_timeout_us(definition: SagaDefinition) -> int:
+    """Return 1 h plus the longest chain of awaited children. Each `after` must be filled in."""
+    ends: dict[str, int] = {}
+    for step in definition.steps:
+        ends[step.name] = max((ends[name] for name in step.after), default=0)
+        if (child := awaited_child(step)) is not None:
+            rounds = ceil(MAX_ITEMS / step.for_each.concurrency) if step.for_each.concurrency > 0 else 1
+            ends[step.name] += rounds * (child.timeout.ToMicroseconds() or default_timeout_us(child))
+    return min(DEFAULT_SAGA_TIMEOUT // timedelta(microseconds=1) + max(ends.values(), default=0), LONGEST_SAGA_US)

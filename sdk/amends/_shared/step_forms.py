@@ -4,6 +4,9 @@ from enum import StrEnum
 
 from amends.v1.saga_definition_pb2 import Step, TimeSource
 
+MAX_ITEMS, MAX_CONCURRENCY = 1_000, 64
+"""The limits of a fan-out. One of child sagas may run all its items at once."""
+
 
 class Form(StrEnum):
     """Each value is the field of `Step` that selects the form. Match on every member, so that pyright finds a gap."""

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from amends.v1 import saga_definition_pb2 as pb
 
 DEFAULT_SAGA_TIMEOUT = timedelta(hours=1)
+LONGEST_SAGA_US = 366 * 86_400_000_000
 
 TIMED_OUT, NO_RESPONSE, RESPONDED = "(timed out)", "(no response)", "(responded)"
 """The outcomes of a step. A wait for the first answer has the names of its answers instead of `RESPONDED`."""

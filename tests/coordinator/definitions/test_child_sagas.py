@@ -7,7 +7,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
-from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
+from amends_coordinator.core.model.plan import MAX_DEPTH
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import empty_definition, resolve_header
@@ -47,6 +47,10 @@ def nap(timeout_s: int = HOUR_S, sleep_s: int = 1) -> str:
 
 def step(name: str, action: str, more: str = "kind: STEP_KIND_READ_ONLY") -> str:
     return f'steps {{ name: "{name}" action {{ {action} }} {more} }}'
+
+
+def fan_out(concurrency: int) -> str:
+    return f'kind: STEP_KIND_READ_ONLY for_each {{ input: "wishes" concurrency: {concurrency} }}'
 
 
 def faults(written: pb.SagaDefinition, **options) -> dict[str, str]:
@@ -157,6 +161,9 @@ def test_a_fan_out_of_children_runs_all_items_at_once() -> None:
         pytest.param(step("a", nap(), f"compensation {{ {nap(DAY_S)} }}"), 2 * HOUR_S, id="compensation"),
         pytest.param(step("a", f"{nap(DAY_S)} detached: true", "kind: STEP_KIND_RETRIABLE"), HOUR_S, id="detached"),
         pytest.param(step("a", nap(366 * DAY_S)), 366 * DAY_S, id="capped"),
+        pytest.param(step("a", nap(DAY_S), fan_out(0)), HOUR_S + DAY_S, id="all items at once"),
+        pytest.param(step("a", nap(DAY_S), fan_out(300)), HOUR_S + 4 * DAY_S, id="four rounds"),
+        pytest.param(step("a", nap(DAY_S), fan_out(1)), 366 * DAY_S, id="capped rounds"),
     ],
 )
 def test_the_default_timeout_covers_the_awaited_children(steps: str, expected_s: int) -> None:
@@ -187,11 +194,7 @@ def test_depth_is_limited_also_through_a_reference() -> None:
         assert found == {"steps": "child sagas nest 9 generations deep; the limit is 8"}
 
 
-def test_the_number_and_size_of_children_are_limited() -> None:
-    wide = pb.SagaDefinition()
-    for _ in range(3):
-        wide = pb.SagaDefinition(steps=[pb.Step(action={"saga": wide}, compensation={"saga": wide})] * 24)
-    assert f"the limit is {MAX_DESCENDANTS}" in faults(wide)["steps"]
+def test_the_size_of_children_is_limited() -> None:
     large = registered(definition(TRIP))
     large.descriptors.file.add(name="x" * 2_000_000)
     twice = definition(HEAD + step("a", 'saga { name: "trip" }') + step("b", 'saga { name: "trip" }'))

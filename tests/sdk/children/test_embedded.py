@@ -48,6 +48,8 @@ def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, i
     leg, tour = Saga("long-leg", input=Parcel, timeout=timedelta(days=40)), Saga("long-tour", input=Parcel)
     for name in ("out", "back"):
         tour.retriable(name, leg(tour.input))
+    incomplete = Saga("long-draft", input=Parcel)
+    incomplete.step("no_undo", leg(incomplete.input))
     engine = create_engine(f"sqlite:///{tmp_path / 'service.db'}")
     barrier.TABLES.create_all(engine)
     with caplog.at_level(logging.WARNING, "amends.barrier"):

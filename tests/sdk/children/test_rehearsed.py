@@ -80,6 +80,18 @@ async def test_a_parent_reads_the_output_of_its_child(rehearsal, depot):
 
 
 @rehearsed
+async def test_the_default_timeout_allows_for_children_that_run_in_rounds(rehearsal, depot):
+    leg, parent = Saga("leg", input=Parcel), Saga("parent", input=Order)
+    leg.sleep("travel", 50 * MINUTE)
+    leg.retriable("tell", Depot.tell(leg.input))
+    parent.for_each("legs", parent.input.parcels, leg, kind="read_only", concurrency=1)
+    handle = await rehearsal.client.start(parent, Order(OSLO, [OSLO] * 3))
+    assert isinstance(await handle.wait(), Committed)
+    saga = await handle.get()
+    assert saga.deadline_time.ToDatetime() - saga.create_time.ToDatetime() == timeout_of(parent) == 1_001 * 60 * MINUTE
+
+
+@rehearsed
 async def test_a_saga_undoes_the_child_that_committed(rehearsal, depot):
     handle = await rehearsal.client.start(order, TWO_PARCELS, saga_id="o")
     first, second = await handle.child(ship, 0), await rehearsal.client.handle("order", "o").child("ship.1")

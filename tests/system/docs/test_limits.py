@@ -4,7 +4,7 @@ import re
 
 from amends._client import transport
 from amends._operator import bulk
-from amends._shared import batching, metadata
+from amends._shared import batching, metadata, waits
 from amends._shared.payloads import json as payload_json
 from amends._storage.outbox.rows import HEADERS_LIMIT_BYTES, PAYLOAD_LIMIT_BYTES
 from amends_coordinator.core import text
@@ -43,7 +43,7 @@ LIMITS = {
     "Levels of a JSON value in a Python payload": [payload_json.MAX_DEPTH],
     "Steps": [step_order.MAX_STEPS],
     "Size without descriptors": [response_size.DEFINITION_LIMIT_BYTES],
-    "Timeout of a saga, a sleep or a wait for a signal": [durations.LONGEST_SAGA_US // durations.DAY_US],
+    "Timeout of a saga, a sleep or a wait for a signal": [waits.LONGEST_SAGA_US // durations.DAY_US],
     "Generations of [child sagas](../concepts/child-sagas.md#limits), and descendants": [
         plan.MAX_DEPTH,
         plan.MAX_DESCENDANTS,

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.child_sagas import child_calls, descendants, is_reference
+from amends._shared.child_sagas import child_calls, is_reference
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
+from amends_coordinator.core.model.plan import MAX_DEPTH
 from amends_coordinator.definitions.errors import InvalidDefinitionError, ViolationList, quote
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.descriptors import reachable_types
-from amends_coordinator.definitions.validation.durations import LONGEST_SAGA_US, SAGA_TIMEOUT_US
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -30,7 +29,7 @@ def resolve_children(
     registered: Mapping[tuple[str, str], pb.SagaDefinition],
 ) -> None:
     """Replace each child by its resolved definition, or raise `InvalidDefinitionError`."""
-    _require_limits(definition)
+    _require_depth(definition)
     violations, size_bytes = ViolationList(), 0
     for path, call in child_calls(definition):
         child = call.saga
@@ -53,15 +52,13 @@ def resolve_children(
             violations.add(f"{path}.saga", f"the children and their descriptors exceed {CHILDREN_LIMIT_BYTES} bytes")
             break
     violations.raise_if_any()
-    _require_limits(definition)  # A reference brings its own children.
+    _require_depth(definition)  # A reference brings its own children.
 
 
-def _require_limits(definition: pb.SagaDefinition) -> None:
+def _require_depth(definition: pb.SagaDefinition) -> None:
     violations = ViolationList()
     if (depth := _depth(definition)) > MAX_DEPTH:
         violations.add("steps", f"child sagas nest {depth} generations deep; the limit is {MAX_DEPTH}")
-    elif (count := sum(1 for _ in descendants(definition))) > MAX_DESCENDANTS:
-        violations.add("steps", f"{count} calls are sagas, counting those of children; the limit is {MAX_DESCENDANTS}")
     violations.raise_if_any()
 
 
@@ -112,20 +109,6 @@ def check_child_types(definition: pb.SagaDefinition, schema: Schema, violations:
         theirs = {call.saga.name: participant_symbols(call.saga.descriptors)}
         for conflict in conflicts(theirs, {name: ours[name] for name in names & ours.keys()}, kind="child saga"):
             violations.add(f"{path}.saga", f"{conflict}; give both definitions the same descriptors")
-
-
-def awaited_child(step: pb.Step) -> pb.SagaDefinition | None:
-    """Return the saga whose end a step's action waits for, if any."""
-    return step.action.saga if step.action.HasField("saga") and not step.action.detached else None
-
-
-def default_timeout_us(definition: pb.SagaDefinition) -> int:
-    """Return 1 h plus the longest chain of awaited children. The children and each `after` must be resolved."""
-    ends: dict[str, int] = {}
-    for step in definition.steps:
-        own_us = 0 if (child := awaited_child(step)) is None else child.timeout.ToMicroseconds()
-        ends[step.name] = own_us + max((ends[name] for name in step.after), default=0)
-    return min(SAGA_TIMEOUT_US + max(ends.values(), default=0), LONGEST_SAGA_US)
 
 
 def fill_handler(step: pb.Step, path: str, violations: ViolationList) -> None:

@@ -18,9 +18,10 @@ from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from amends._shared.child_sagas import DEAD_LETTER_PREFIX, child_calls
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX, child_calls, default_timeout_us
 from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
+from amends._shared.waits import LONGEST_SAGA_US
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
 from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
@@ -51,7 +52,6 @@ from amends_coordinator.definitions.protobuf.type_index import TypeIndex
 from amends_coordinator.definitions.validation.children import (
     check_child_options,
     check_child_types,
-    default_timeout_us,
     fill_handler,
     resolve_children,
 )
@@ -59,7 +59,6 @@ from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, h
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
     LONG_BUDGET,
-    LONGEST_SAGA_US,
     SHORT_BUDGET,
     DurationRule,
     fill_retry,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from amends._shared.child_sagas import awaited_child
 from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
-from amends._shared.waits import NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
+from amends._shared.waits import LONGEST_SAGA_US, NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.bindings.python_targets import is_python_target, takes_none
@@ -14,8 +15,7 @@ from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.fields import find_path, is_required
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.definitions.validation.children import awaited_child
-from amends_coordinator.definitions.validation.durations import LONGEST_SAGA_US, DurationRule
+from amends_coordinator.definitions.validation.durations import DurationRule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 from amends._definition.saga import declared_sagas, timeout_of
 from amends._storage.barrier.errors import BarrierUseError, log
+from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,13 +29,17 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
     if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
         raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
     for name, saga in sorted(declared_sagas.items()):
-        if timeout_of(saga) > older_than:
+        try:
+            timeout = timeout_of(saga)
+        except DefinitionError:  # An incomplete saga cannot run.
+            continue
+        if timeout > older_than:
             log.warning(
                 "purging barrier rows older than %s, but saga %r may run for %s. If its steps use this barrier, their"
                 " retries and compensations would then need an operator; raise the purge age",
                 older_than,
                 name,
-                timeout_of(saga),
+                timeout,
             )
     return lambda store: _purge(store, horizon, batch_size)
 
