@@ -214,7 +214,7 @@ class SagaClient:
         with saga_wait(actions_of(saga)), transport.notices.waiting_for(request.saga_id):
             current = await self._start(saga, request, deadline_s)
             if current.state not in OUTCOMES:
-                current = await wait_for_outcome(transport, request.saga_id, deadline_s, timeout, saga)
+                current = await wait_for_outcome(transport, request.saga_id, deadline_s, timeout)
         return handle.end(current)
 
     def open(  # noqa: PLR0913 - each option has a default and is given by name

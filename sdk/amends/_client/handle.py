@@ -20,8 +20,9 @@ from amends._client.arguments import build_request, pack
 from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
 from amends._definition.payloads import codec_of, from_message, message_class, to_repeatable
-from amends._definition.steps import Step, child_of, has_child
+from amends._definition.steps import Step, child_of
 from amends._definition.waits import declaring_sagas
+from amends._shared.child_sagas import CHILD_PREFIX
 from amends._shared.formats import enum_word
 from amends._shared.payloads.edits import is_same_class
 from amends._shared.payloads.marks import attach, table_in_any
@@ -90,7 +91,7 @@ class SagaHandle(Generic[Out]):
         """
         deadline_s, transport = deadline_after(timeout), self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
-            return self.end(await wait_for_outcome(transport, self.saga_id, deadline_s, timeout, self._saga))
+            return self.end(await wait_for_outcome(transport, self.saga_id, deadline_s, timeout))
 
     async def result(self, timeout: timedelta | None = None) -> Out:
         """Wait like `wait`, then return the output of a committed saga.
@@ -135,7 +136,7 @@ class SagaHandle(Generic[Out]):
         deadline_s, transport = deadline_after(timeout), self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
             request = build_request(WaitSagaRequest, saga_id=self.saga_id, step=name)
-            found = await _wait(transport, request, deadline_s, timeout, self._saga)
+            found = await _wait(transport, request, deadline_s, timeout)
         if found.saga.state in OUTCOMES and found.saga.state != saga_pb2.Saga.STATE_COMMITTED:
             raise rollback_error(rollback_of(found.saga))
         return _response_of(found, declared)
@@ -185,7 +186,7 @@ class SagaHandle(Generic[Out]):
                 async for saga in changes:
                     call = next((each for each in saga.intents if (each.step, each.direction) == wanted), None)
                     if call and call.child_saga_id and call.state not in _BEFORE_CHILD:
-                        named = SagaName(call.method.removeprefix("saga:"), None)
+                        named = SagaName(call.method.removeprefix(CHILD_PREFIX), None)
                         return SagaHandle(self._connection, definition or named, call.child_saga_id)
         except TimeoutError:
             raise errors.WaitTimeoutError(f"saga {self.saga_id!r} has not started {what} after {timeout}") from None
@@ -362,22 +363,14 @@ def deadline_after(timeout: timedelta | None) -> float:
 
 
 async def wait_for_outcome(
-    transport: Transport,
-    saga_id: str,
-    deadline_s: float = math.inf,
-    timeout: timedelta | None = None,
-    saga: Saga[Any, Any] | SagaName | str | None = None,
+    transport: Transport, saga_id: str, deadline_s: float = math.inf, timeout: timedelta | None = None
 ) -> saga_pb2.Saga:
-    """Long-poll at least once, until the saga has an outcome. `timeout` and `saga` serve only the error message."""
-    return (await _wait(transport, WaitSagaRequest(saga_id=saga_id), deadline_s, timeout, saga)).saga
+    """Long-poll at least once, until the saga has an outcome. `timeout` serves only the error message."""
+    return (await _wait(transport, WaitSagaRequest(saga_id=saga_id), deadline_s, timeout)).saga
 
 
 async def _wait(
-    transport: Transport,
-    request: WaitSagaRequest,
-    deadline_s: float,
-    timeout: timedelta | None,
-    saga: Saga[Any, Any] | SagaName | str | None,
+    transport: Transport, request: WaitSagaRequest, deadline_s: float, timeout: timedelta | None
 ) -> WaitSagaResponse:
     saga_id = request.saga_id
     now, doing, outage = asyncio.get_running_loop().time, f"waiting for saga {saga_id!r}", None
@@ -406,8 +399,7 @@ async def _wait(
         transport.notices.report_dead_letters(response.saga)
         await asyncio.sleep(max(0.0, min(sent_s + PROBE_WAIT_S, deadline_s) - now()))  # never poll in a tight loop
         if now() >= deadline_s:
-            is_parent = isinstance(saga, SagaName | str) or (saga is not None and any(map(has_child, saga.steps)))
-            advice = await transport.notices.timeout_advice(response.saga, may_have_children=is_parent)
+            advice = await transport.notices.timeout_advice(response.saga)
             raise errors.WaitTimeoutError(f"saga {saga_id!r} is still running after {timeout}; {advice}")
 
 

@@ -94,14 +94,13 @@ class Notices:
                     "see `amends deadletter list` and `amends deadletter retry-all`"
                 )
 
-    async def timeout_advice(self, saga: Saga, *, may_have_children: bool) -> str:
+    async def timeout_advice(self, saga: Saga) -> str:
         """Say what to do about a saga that has outlasted a wait."""
         letters, wait_again = _open_letters(saga), f"wait again with client.handle(saga, {saga.saga_id!r})"
-        if not letters and may_have_children:
+        if not letters:
             with suppress(AmendsError, TimeoutError):  # The response of a wait has no intents.
                 async with asyncio.timeout(ADVICE_TIMEOUT_S):
                     saga = await self._get_saga(saga.saga_id)
-        if not letters:
             return f"{cause}; repair it, then {wait_again}" if (cause := blocked_child(saga)) else wait_again
         more = f". It has {len(letters)} open dead letters" if len(letters) > 1 else ""
         goes_on = f". The saga continues; {wait_again}" if _reason(letters[0]) in INFORMATIONAL else ""

@@ -11,6 +11,7 @@ from amends._definition.descriptors import descriptor_of
 from amends._definition.methods import Call, Child, Method
 from amends._definition.payloads import message_class
 from amends._definition.unused_calls import note_described
+from amends._shared.child_sagas import CHILD_PREFIX
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def child_method(child: Child) -> Method[..., Any, Any]:
     saga = child.saga
     response = NoneType if child.detached or saga.output_class is None else saga.output_class
     descriptor = cast("MethodDescriptor", _SagaDescriptor(saga.input_class, response))
-    return Method(f"saga:{saga.name}", descriptor, saga.input_class, response, child=child)
+    return Method(CHILD_PREFIX + saga.name, descriptor, saga.input_class, response, child=child)
 
 
 def child_call(method: Method[..., Any, Any], request: object) -> Call[Any, Any]:

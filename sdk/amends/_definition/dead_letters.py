@@ -10,6 +10,7 @@ from amends._definition.order import AnyStep, NewStep
 from amends._definition.references import Scope, message_reference
 from amends._definition.steps import CallOptions, StepCall, StepKind, StepOptions, call_of
 from amends._definition.validation import checked_step
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX
 from amends.errors import DefinitionError
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
 
@@ -21,7 +22,7 @@ def handler_step(
     saga: str, handler: Compensation[Any], options: CallOptions | None = None, participant: str = ""
 ) -> AnyStep:
     """Return the only step of the separate saga whose input is the notice, or raise `DefinitionError`."""
-    scope, where = Scope(f"dead-letter::{saga}"), f"on_dead_letter of saga {saga!r}"
+    scope, where = Scope(DEAD_LETTER_PREFIX + saga), f"on_dead_letter of saga {saga!r}"
     if inspect.isfunction(handler) and (
         inspect.iscoroutinefunction(handler) or inspect.signature(handler).return_annotation in (None, "None")
     ):  # Any other function may describe a call, as a lambda does.

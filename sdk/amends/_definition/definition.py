@@ -8,7 +8,6 @@ from google.protobuf import duration_pb2
 
 from amends._definition.conditions import condition_of
 from amends._definition.descriptors import annotated_files, descriptor_of, descriptor_set, step_options
-from amends._definition.fan_out import DEFAULT_CONCURRENCY
 from amends._definition.options import code_numbers
 from amends._definition.payloads import message_class
 from amends._definition.steps import CallOptions, StepKind, calls_of, can_be_undone, has_child
@@ -144,8 +143,8 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
             best_effort=options.best_effort,
         )
         message.MergeFrom(options.form)
-        if options.item is not None and not (message.for_each.concurrency or has_child(step)):
-            message.for_each.concurrency = DEFAULT_CONCURRENCY
+        if options.concurrency:
+            message.for_each.concurrency = options.concurrency
         yield message
 
 

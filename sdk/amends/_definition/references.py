@@ -30,11 +30,10 @@ class Scope:
     """The builder belongs to one client-driven saga, so its literals serve no other saga."""
     children: tuple[Scope, ...] = ()
     """The sagas that this one calls."""
-    has_handler: bool = False
 
     def total_changes(self) -> int:
         """Count the changes to this builder and its descendants, whose definitions are part of its own."""
-        return self.changes + sum(child.total_changes() for child in self.children) if self.children else self.changes
+        return self.changes + sum(child.total_changes() for child in self.children)
 
     def __repr__(self) -> str:
         return f"saga {self.saga!r}"

@@ -449,7 +449,7 @@ class Saga(Generic[In, Out]):
         """
         where = f"step {name!r}"
         source = data_source(items, f"{where}: items")
-        shape = check_fan_out(where, source, concurrency, kind, best_effort=best_effort)
+        shape = check_fan_out(where, source, kind, best_effort=best_effort)
         if not callable(call):
             raise DefinitionError(f"{where}: pass a function of the item, such as `lambda line: Reserve(sku=line.sku)`")
         item = Source(self._scope, "item", name, (), shape, per_item=True).unboxed()
@@ -462,7 +462,8 @@ class Saga(Generic[In, Out]):
             at_most_once=at_most_once,
             when=when,
             best_effort=best_effort,
-            form=fan_out_form(source, concurrency),
+            form=fan_out_form(source),
+            concurrency=concurrency,
             item=item,
         )
         action = StepCall(call(cast("Item", Reference(item))), call_options)
@@ -649,7 +650,6 @@ class Saga(Generic[In, Out]):
         if self._handler is not None:
             raise DefinitionError(f"saga {self.name!r} already has an on_dead_letter step")
         self._handler = handler_step(self.name, handler, CallOptions(timeout=timeout, retry=retry), participant)
-        self._scope.has_handler = True
         self._scope.changes += 1
 
     def output(self, message: Callable[P, Out]) -> Callable[P, None]:
@@ -725,10 +725,8 @@ class Saga(Generic[In, Out]):
         )
         if sides is not None:
             sides.add_to(step)
-        if options.item is not None:
-            check_concurrency(
-                f"step {new.name!r}", options.form.for_each.concurrency or None, has_child=has_child(step)
-            )
+        if options.concurrency is not None:
+            check_concurrency(f"step {new.name!r}", options.concurrency, has_child=has_child(step))
         # The default timeout of a parent depends on its children, so registration checks it.
         if (step.is_sleep or step.continues_on_timeout) and (self.timeout or not self._scope.children):
             check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
@@ -760,12 +758,6 @@ def timeout_of(saga: Saga[Any, Any]) -> timedelta:
     if saga.timeout or not any(map(child_of, saga.steps)):  # A client-driven saga has no `definition()`.
         return saga.timeout or DEFAULT_SAGA_TIMEOUT
     return timedelta(microseconds=default_timeout_us(saga.definition()))
-
-
-def has_handler(saga: Saga[Any, Any]) -> bool:
-    """Whether a saga has an `on_dead_letter` step."""
-    # Only the fault matrix needs this, so it is no public property.
-    return saga._scope.has_handler  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def _message_class(what: str, given: object) -> type[Message]:

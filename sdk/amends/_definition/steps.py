@@ -106,6 +106,7 @@ class StepOptions:
     form: saga_definition_pb2.Step = field(default_factory=saga_definition_pb2.Step)
     """Holds the step's `for_each`, `signal`, `sleep`, `poll` or `undo_only` field, and `action.rejected_if`."""
     item: Source | None = None
+    concurrency: int | None = None
     signal_class: type | None = None
 
     def of_methods(self) -> dict[str, object]:

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
     from amends.v1.saga_definition_pb2 import Call, SagaDefinition, Step
 
+CHILD_PREFIX = "saga:"
+"""This and a child's name stands for the method of a call that is a saga."""
 DEAD_LETTER_PREFIX = "dead-letter::"
 """This and a definition's name is the name of the saga that calls its `on_dead_letter` step."""
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
+from amends._shared import child_sagas, step_forms
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
-from amends_coordinator.core.model.plan import MAX_DEPTH
+from amends_coordinator.core.model.plan import CHILD_PREFIX, MAX_DEPTH, MAX_ITEMS
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import empty_definition, resolve_header
@@ -235,3 +236,7 @@ def test_the_explanation_covers_children_and_on_dead_letter() -> None:
     assert explained.on_dead_letter.action.fields == ("saga_id = input.saga_id",)
     alone = explain(registered(definition(TRIP))).warnings
     assert [each.path for each in explained.warnings] == [f"steps[0].action.saga.{each.path}" for each in alone] != []
+
+
+def test_the_core_and_the_sdk_agree_on_their_constants() -> None:
+    assert (child_sagas.CHILD_PREFIX, step_forms.MAX_ITEMS) == (CHILD_PREFIX, MAX_ITEMS)

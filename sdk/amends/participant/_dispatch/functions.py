@@ -30,6 +30,7 @@ from amends._definition.payloads import Reading, codec_of, from_message, to_mess
 from amends._definition.payloads.codec import checked_fields
 from amends._definition.unused_calls import unused_calls
 from amends._shared import headers
+from amends._shared.child_sagas import CHILD_PREFIX
 from amends._shared.payloads.marks import has_undeclared_field, marks_of, python_messages, with_accepted_request
 from amends.errors import UnreadablePayloadError, WrongMessageError
 from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier, fail, marked
@@ -289,7 +290,7 @@ def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
     for _, name in unused:
         return (
             f"calling {name} starts nothing; make it a step of a declared saga, or use client.start()"
-            if name.startswith("saga:")
+            if name.startswith(CHILD_PREFIX)
             else f"calling the step {name} only describes a call for a saga; run {name}.function(...)"
         )
     if isinstance(result, Call | FunctionStep):

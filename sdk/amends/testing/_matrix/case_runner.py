@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 import grpc
 
-from amends._definition.saga import has_handler, timeout_of
+from amends._definition.saga import timeout_of
 from amends._definition.steps import child_of
 from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
 from amends.results import Compensated
-from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, Record
+from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, Record, has_handler
 from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
 from amends.testing._matrix.faults import ACTION, Delivery, SignalFault
 from amends.testing._matrix.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, History, ObservedCall, violations

@@ -8,7 +8,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from amends._definition.saga import Saga, has_handler, timeout_of
+from amends._client.step_requests import Fragment
+from amends._definition.saga import Saga, timeout_of
 from amends._definition.steps import Step, StepKind, ancestors_of, child_of
 from amends._shared.step_forms import Form, form_of
 from amends.testing._matrix import catalogue, faults
@@ -149,6 +150,17 @@ def baseline_of(saga: str, end: str = COMMITTED, scenario: str = "") -> FaultCas
 def cases_of(saga: AnySaga) -> tuple[FaultCase, ...]:
     """Return a saga's cases in step order. The first is a baseline without a fault."""
     return tuple(Cases(saga).all())
+
+
+class DrivenSteps(Fragment):
+    """Stands for a client-driven saga, which has no `definition()`."""
+
+    has_handler = False
+
+
+def has_handler(saga: AnySaga) -> bool:
+    """Whether a saga has an `on_dead_letter` step."""
+    return saga.has_handler if isinstance(saga, DrivenSteps) else saga.definition().HasField("on_dead_letter")
 
 
 class Cases:

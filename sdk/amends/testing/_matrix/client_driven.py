@@ -30,6 +30,7 @@ from amends.testing._matrix.cases import (
     FORWARD,
     AnyStep,
     Cases,
+    DrivenSteps,
     FaultCase,
     InjectorFactory,
     Record,
@@ -65,7 +66,7 @@ POSITION_PREFIX = "step-"
 """Begins the name that stands for a generated one. No real step name has a hyphen."""
 
 
-class Recording(Fragment):
+class Recording(DrivenSteps):
     """The steps that a program has sent so far.
 
     Attributes:
@@ -98,7 +99,7 @@ class Recording(Fragment):
             if self.saga_id not in ("", request.saga_id):
                 raise DefinitionError("the program of a fault matrix must open only one saga")
             self.saga_id, self.resumes = request.saga_id, self.resumes or request.resume
-            self._scope.has_handler |= request.HasField("on_dead_letter")
+            self.has_handler |= request.HasField("on_dead_letter")
             self.timeout = request.timeout.ToTimedelta() or None
             return
         if isinstance(request, pb.AnnounceStepRequest):
