@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.protobuf.schema import Schema
 
 DECLARE = "declare Saga(..., built_by=service)"
+_FOR_CHILDREN = ". For a child saga, declare it on the child if it gets fields, or on the parent for a whole message"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +85,8 @@ class EntryChecks:
         for gap in {(each.need, each.path): each for each in reversed(gaps)}.values():
             for read in self._reads:
                 if problem := self._problem(gap, read):
-                    raise PayloadError(problem, path=gap.place)
+                    is_input = not self._step and problem.endswith(DECLARE)
+                    raise PayloadError(problem + (_FOR_CHILDREN if is_input else ""), path=gap.place)
         for read in self._risky if payload_form(self._root) else self._reads:
             try:
                 _check_fit(message, read)
