@@ -130,6 +130,9 @@ async def test_a_json_parent_names_a_given_or_a_registered_child(tmp_path, addre
     (tmp_path / "tour.json").write_text(json.dumps(tour))
     assert "there is no definition 'blocked'" in await cli("check", "tour.json", exit_code=1)
     checked = await cli("check", "tour.json", "blocked.json")
+    against = await cli("check", "tour.json", "--against", address)
+    assert "child saga stuck, version" in against
+    assert "unfinished saga" not in against
     assert "child saga stuck, version" in checked
     assert "on_dead_letter, for each dead letter" in checked
     version = (await cli("definition", "apply", "tour.json")).split()[1].rstrip(":")

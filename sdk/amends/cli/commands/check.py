@@ -77,8 +77,9 @@ def check(
         found = checked_together(given, None if against is None else clean(against))
         report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
         findings = None
+        has_code = not all(each.lower().endswith(".json") for each in targets)
         # A module that fails to import has a fault and no name. Its services would be reported as missing.
-        if against is not None and all(each.name for each in found):
+        if against is not None and has_code and all(each.name for each in found):
             findings = _incompatibilities(services or [], clean(against), participant)
             fields = Incompatibility.DESCRIPTOR.fields_by_name
             report["findings"] = [{name: getattr(each, name) for name in fields} for each in findings]
