@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -58,6 +58,11 @@ def duration(span_us: int) -> str:
         return f"{hours} h {minutes} min"
     days, hours = divmod(round(span_ms / 3_600_000), 24)
     return f"{days} d {hours} h"
+
+
+def plain_timedelta(span: timedelta) -> str:
+    """Format as `str` does, but without a time after whole days."""
+    return str(span).removesuffix(", 0:00:00")
 
 
 def cut(text: str, longest: int = LONGEST_TEXT) -> str:

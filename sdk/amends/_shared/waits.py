@@ -9,6 +9,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+from amends._shared.formats import plain_timedelta
 from amends._shared.payloads.rules import class_rules, field_name, field_rule
 from amends._shared.step_forms import Form, form_of
 from amends.v1.annotations_pb2 import PayloadField
@@ -142,10 +143,11 @@ class Branches:
     def _describe(self, path: _Path, timeout_us: int) -> str:
         nouns = {Form.SLEEP: "sleep", Form.SIGNAL: "timeout of"}
         parts = (f"the {nouns.get(form_of(self._steps[name]), 'sleep in the child of')} {name}" for name in path.steps)
+        taken, timeout = (plain_timedelta(timedelta(microseconds=each)) for each in (path.duration_us, timeout_us))
         return (
             f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'}"
-            f" {timedelta(microseconds=path.duration_us)}, so the saga's timeout of"
-            f" {timedelta(microseconds=timeout_us)} would expire first; raise the saga's timeout (at most 366 days)"
+            f" {taken}, so the saga's timeout of"
+            f" {timeout} would expire first; raise the saga's timeout (at most 366 days)"
         )
 
     def _responses(self, step: str) -> frozenset[str]:

@@ -14,6 +14,7 @@ from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import empty_definition, resolve_header
 from amends_coordinator.definitions.compiled import compile_definition
 from amends_coordinator.definitions.explain import explain
+from amends_coordinator.definitions.validation.durations import DAY_US, readable
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from definitions_test.v1 import lodging_pb2
 from tests.support.definitions.samples import (
@@ -177,6 +178,12 @@ def test_the_sleeps_of_children_count_against_an_explicit_timeout() -> None:
     head = f"{HEAD} timeout {{ seconds: {HOUR_S} }}"
     assert registered(definition(head + first)).timeout.seconds == HOUR_S
     assert "the sleep in the child of b take 1:06:40" in faults(definition(head + first + second))["timeout"]
+
+
+def test_whole_days_are_printed_without_a_time() -> None:
+    assert [readable(days * DAY_US) for days in (1, 2)] == ["1 day", "2 days"]
+    text = f"{HEAD} timeout {{ seconds: {DAY_S} }} {step('a', nap(3 * DAY_S, sleep_s=2 * DAY_S))}"
+    assert "takes 2 days, so the saga's timeout of 1 day would" in faults(definition(text))["timeout"]
 
 
 def nested(depth: int) -> pb.SagaDefinition:

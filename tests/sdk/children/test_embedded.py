@@ -55,5 +55,5 @@ def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, i
     with caplog.at_level(logging.WARNING, "amends.barrier"):
         assert barrier.purge(sessionmaker(engine), older_than=timedelta(days=days)) == 0
     engine.dispose()
-    assert ("saga 'long-tour' may run for 80 days, 1:00:00" in caplog.text) is is_warned
+    assert (f"than {days} days, but saga 'long-tour' may run for 80 days, 1:00:00" in caplog.text) is is_warned
     assert "long-leg" not in caplog.text

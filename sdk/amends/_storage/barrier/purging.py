@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, cast
 
 from amends._definition.saga import declared_sagas, timeout_of
+from amends._shared.formats import plain_timedelta
 from amends._storage.barrier.errors import BarrierUseError, log
 from amends.errors import DefinitionError
 
@@ -37,9 +38,9 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
             log.warning(
                 "purging barrier rows older than %s, but saga %r may run for %s. If its steps use this barrier, their"
                 " retries and compensations would then need an operator; raise the purge age",
-                older_than,
+                plain_timedelta(older_than),
                 name,
-                timeout,
+                plain_timedelta(timeout),
             )
     return lambda store: _purge(store, horizon, batch_size)
 
