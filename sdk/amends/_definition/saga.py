@@ -39,7 +39,6 @@ from amends._definition.templates import Template, make_template
 from amends._definition.validation import check_output, checked_step
 from amends._definition.waits import OnTimeout, check_timers, declaring_sagas, sleep_form, wait_form
 from amends._shared.child_sagas import default_timeout_us
-from amends._shared.waits import DEFAULT_SAGA_TIMEOUT
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -755,9 +754,7 @@ class Saga(Generic[In, Out]):
 
 def timeout_of(saga: Saga[Any, Any]) -> timedelta:
     """Return a saga's timeout, or the default that registration gives it."""
-    if saga.timeout or not any(map(child_of, saga.steps)):  # A client-driven saga has no `definition()`.
-        return saga.timeout or DEFAULT_SAGA_TIMEOUT
-    return timedelta(microseconds=default_timeout_us(saga.definition()))
+    return saga.timeout or timedelta(microseconds=default_timeout_us(saga.definition()))
 
 
 def _message_class(what: str, given: object) -> type[Message]:

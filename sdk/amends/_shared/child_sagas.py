@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from math import ceil
 from typing import TYPE_CHECKING
 
@@ -54,4 +53,4 @@ def default_timeout_us(definition: SagaDefinition) -> int:
         if (child := awaited_child(step)) is not None:
             rounds = ceil(MAX_ITEMS / step.for_each.concurrency) if step.for_each.concurrency > 0 else 1
             ends[step.name] += rounds * (child.timeout.ToMicroseconds() or default_timeout_us(child))
-    return min(DEFAULT_SAGA_TIMEOUT // timedelta(microseconds=1) + max(ends.values(), default=0), LONGEST_SAGA_US)
+    return min(int(DEFAULT_SAGA_TIMEOUT.total_seconds()) * 1_000_000 + max(ends.values(), default=0), LONGEST_SAGA_US)

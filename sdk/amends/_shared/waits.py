@@ -145,8 +145,7 @@ class Branches:
         parts = (f"the {nouns.get(form_of(self._steps[name]), 'sleep in the child of')} {name}" for name in path.steps)
         taken, timeout = (plain_timedelta(timedelta(microseconds=each)) for each in (path.duration_us, timeout_us))
         return (
-            f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'}"
-            f" {taken}, so the saga's timeout of"
+            f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'} {taken}, so the saga's timeout of"
             f" {timeout} would expire first; raise the saga's timeout (at most 366 days)"
         )
 

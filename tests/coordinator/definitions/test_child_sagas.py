@@ -199,7 +199,7 @@ def test_depth_is_limited_also_through_a_reference() -> None:
     assert compile_definition(stored(deepest)).plan.child_call_count == MAX_DEPTH
     by_name = definition(HEAD + step("go", 'saga { name: "tour" }'))
     for found in (faults(nested(MAX_DEPTH + 1)), faults(by_name, registered={("tour", ""): deepest})):
-        assert found == {"steps": "child sagas nest 9 generations deep; the limit is 8"}
+        assert found == {"steps": "child sagas nest more than 8 generations deep"}
 
 
 def test_the_size_of_children_is_limited() -> None:

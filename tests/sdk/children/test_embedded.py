@@ -46,6 +46,7 @@ def test_an_open_saga_calls_its_handler(tmp_path):
 @pytest.mark.parametrize(("days", "is_warned"), [(80, True), (81, False)])
 def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, is_warned):
     leg, tour = Saga("long-leg", input=Parcel, timeout=timedelta(days=40)), Saga("long-tour", input=Parcel)
+    leg.sleep("travel", timedelta(days=39))
     for name in ("out", "back"):
         tour.retriable(name, leg(tour.input))
     incomplete = Saga("long-draft", input=Parcel)

@@ -152,7 +152,7 @@ async def test_a_refused_input_says_which_saga_needs_built_by(rehearsal, depot):
     parent.pivot("label", child.bind(Label)(city=parent.input.city))
     end = await rehearsal.run(parent, OSLO)
     assert end.reason == "INVALID_INPUT"
-    assert "declare it on the child if it gets fields, or on the parent for a whole message" in end.message
+    assert "declare it on the child if it gets fields, or on the parent for a whole message" in end.failure.message
 
 
 def offline_booking(on_unknown=None):

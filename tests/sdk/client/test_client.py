@@ -303,7 +303,8 @@ async def test_wait_timeout(client: SagaClient, coordinator: FakeCoordinator, de
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     with pytest.raises(WaitTimeoutError, match=r"saga 'trip-1' is still running after 0:00:00.100000; wait again"):
         await handle.wait(timedelta(milliseconds=100))
-    received = coordinator.received[-1].request
+    received, asked_why = (each.request for each in coordinator.received[-2:])
+    assert isinstance(asked_why, api.GetSagaRequest)
     assert isinstance(received, api.WaitSagaRequest)
     assert received.wait_timeout.ToTimedelta() <= timedelta(milliseconds=100)
     async with SagaClient(dead_address) as unreachable:

@@ -85,8 +85,8 @@ class EntryChecks:
         for gap in {(each.need, each.path): each for each in reversed(gaps)}.values():
             for read in self._reads:
                 if problem := self._problem(gap, read):
-                    is_input = not self._step and problem.endswith(DECLARE)
-                    raise PayloadError(problem + (_FOR_CHILDREN if is_input else ""), path=gap.place)
+                    problem += _FOR_CHILDREN if not self._step and problem.endswith(DECLARE) else ""
+                    raise PayloadError(problem, path=gap.place)
         for read in self._risky if payload_form(self._root) else self._reads:
             try:
                 _check_fit(message, read)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from amends._shared.child_sagas import child_calls, is_reference
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import MAX_DEPTH
-from amends_coordinator.definitions.errors import InvalidDefinitionError, ViolationList, quote
+from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation, ViolationList, quote
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.descriptors import reachable_types
 
@@ -55,15 +55,11 @@ def resolve_children(
     _require_depth(definition)  # A reference brings its own children.
 
 
-def _require_depth(definition: pb.SagaDefinition) -> None:
-    violations = ViolationList()
-    if (depth := _depth(definition)) > MAX_DEPTH:
-        violations.add("steps", f"child sagas nest {depth} generations deep; the limit is {MAX_DEPTH}")
-    violations.raise_if_any()
-
-
-def _depth(definition: pb.SagaDefinition) -> int:
-    return max((1 + _depth(call.saga) for _, call in child_calls(definition)), default=0)
+def _require_depth(definition: pb.SagaDefinition, depth: int = 0) -> None:
+    if depth > MAX_DEPTH:
+        raise InvalidDefinitionError((Violation("steps", f"child sagas nest more than {MAX_DEPTH} generations deep"),))
+    for _, call in child_calls(definition):
+        _require_depth(call.saga, depth + 1)
 
 
 def check_child_options(step: pb.Step, path: str, violations: ViolationList) -> None:

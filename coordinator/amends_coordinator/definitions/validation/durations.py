@@ -73,14 +73,9 @@ class DurationRule:
 
 def readable(duration_us: int) -> str:
     """Format a duration in the largest unit that divides it."""
-    for unit_us, unit in (
-        (DAY_US, "day" if duration_us == DAY_US else "days"),
-        (HOUR_US, "h"),
-        (SECOND_US, "s"),
-        (MILLISECOND_US, "ms"),
-    ):
+    for unit_us, unit in ((DAY_US, "days"), (HOUR_US, "h"), (SECOND_US, "s"), (MILLISECOND_US, "ms")):
         if duration_us and duration_us % unit_us == 0:
-            return f"{duration_us // unit_us} {unit}"
+            return "1 day" if duration_us == DAY_US else f"{duration_us // unit_us} {unit}"
     return f"{duration_us} us" if duration_us else "0 s"
 
 

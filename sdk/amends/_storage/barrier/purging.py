@@ -6,6 +6,7 @@ purged. Rows and calls both carry the step's time by the coordinator's clock.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, cast
 
@@ -30,18 +31,15 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
     if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
         raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
     for name, saga in sorted(declared_sagas.items()):
-        try:
-            timeout = timeout_of(saga)
-        except DefinitionError:  # An incomplete saga cannot run.
-            continue
-        if timeout > older_than:
-            log.warning(
-                "purging barrier rows older than %s, but saga %r may run for %s. If its steps use this barrier, their"
-                " retries and compensations would then need an operator; raise the purge age",
-                plain_timedelta(older_than),
-                name,
-                plain_timedelta(timeout),
-            )
+        with suppress(DefinitionError):  # An incomplete saga cannot run.
+            if (timeout := timeout_of(saga)) > older_than:
+                log.warning(
+                    "purging barrier rows older than %s, but saga %r may run for %s. If its steps use this barrier,"
+                    " their retries and compensations would then need an operator; raise the purge age",
+                    plain_timedelta(older_than),
+                    name,
+                    plain_timedelta(timeout),
+                )
     return lambda store: _purge(store, horizon, batch_size)
 
 

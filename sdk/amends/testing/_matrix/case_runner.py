@@ -29,7 +29,7 @@ from amends._definition.steps import child_of
 from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
 from amends.results import Compensated
-from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, Record, has_handler
+from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, Record
 from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
 from amends.testing._matrix.faults import ACTION, Delivery, SignalFault
 from amends.testing._matrix.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, History, ObservedCall, violations
@@ -407,9 +407,9 @@ class CaseRunner:
                 sagas.append((each.saga, saga))
                 for violation in violations(self._history(each.saga, saga)):
                     self.add_finding(f"{each.saga_id}: {violation}")
-        for definition, saga in sagas:
+        for builder, saga in sagas:
             count = sum(each.parent_id == saga.saga_id and each.saga is None for each in relatives)
-            if has_handler(definition) and count != len(saga.dead_letters):
+            if builder.definition().HasField("on_dead_letter") and count != len(saga.dead_letters):
                 self.add_finding(f"{saga.saga_id} has {len(saga.dead_letters)} dead letters and sent {count} notices")
 
     def _history(self, definition: AnySaga, child: saga_pb2.Saga) -> History:

@@ -8,7 +8,6 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from amends._client.step_requests import Fragment
 from amends._definition.saga import Saga, timeout_of
 from amends._definition.steps import Step, StepKind, ancestors_of, child_of
 from amends._shared.step_forms import Form, form_of
@@ -152,17 +151,6 @@ def cases_of(saga: AnySaga) -> tuple[FaultCase, ...]:
     return tuple(Cases(saga).all())
 
 
-class DrivenSteps(Fragment):
-    """Stands for a client-driven saga, which has no `definition()`."""
-
-    has_handler = False
-
-
-def has_handler(saga: AnySaga) -> bool:
-    """Whether a saga has an `on_dead_letter` step."""
-    return saga.has_handler if isinstance(saga, DrivenSteps) else saga.definition().HasField("on_dead_letter")
-
-
 class Cases:
     """The cases of one path through a saga. Without the record of a run, every step is assumed to succeed."""
 
@@ -182,7 +170,7 @@ class Cases:
         """Yield the baseline and the cases of every step on the path."""
         cases = [case for step in self.steps() for case in self._of_step(step)]
         yield from (self.baseline(), *cases)
-        if has_handler(self._saga):
+        if self._saga.definition().HasField("on_dead_letter"):
             yield from _handler_cases(cases)
 
     def following(self, new: Sequence[AnyStep]) -> Iterator[FaultCase]:

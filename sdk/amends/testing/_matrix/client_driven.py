@@ -30,7 +30,6 @@ from amends.testing._matrix.cases import (
     FORWARD,
     AnyStep,
     Cases,
-    DrivenSteps,
     FaultCase,
     InjectorFactory,
     Record,
@@ -40,6 +39,7 @@ from amends.testing._matrix.invariants import REJECTED, REJECTIONS, SUCCEEDED, H
 from amends.testing._matrix.outcomes import handlers_recovered
 from amends.testing._runtime.rehearsal import TARGET, RehearsedClient
 from amends.v1 import saga_service_pb2 as pb
+from amends.v1.saga_definition_pb2 import SagaDefinition, Step
 from amends.v1.saga_pb2 import Intent
 
 if TYPE_CHECKING:
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from amends.testing._matrix.world import End, MatrixSpec, Program, World
     from amends.testing._runtime.fault import CallSite
     from amends.v1 import saga_pb2
-    from amends.v1.saga_definition_pb2 import Step
     from amends_coordinator.rehearsal import Answer
 
 REQUEST_NAMES: dict[type, str] = {
@@ -66,7 +65,7 @@ POSITION_PREFIX = "step-"
 """Begins the name that stands for a generated one. No real step name has a hyphen."""
 
 
-class Recording(DrivenSteps):
+class Recording(Fragment):
     """The steps that a program has sent so far.
 
     Attributes:
@@ -81,6 +80,11 @@ class Recording(DrivenSteps):
         self.effects: set[str] = set()
         self.saga_id, self.resumes = "", False
         self._settled: list[AnyStep] = []
+        self._handler_step: Step | None = None
+
+    def definition(self) -> SagaDefinition:
+        """Return a definition without steps, as a client-driven saga has."""
+        return SagaDefinition(name=self.name, on_dead_letter=self._handler_step)
 
     @property
     def known_steps(self) -> tuple[tuple[str, str], ...]:
@@ -99,7 +103,7 @@ class Recording(DrivenSteps):
             if self.saga_id not in ("", request.saga_id):
                 raise DefinitionError("the program of a fault matrix must open only one saga")
             self.saga_id, self.resumes = request.saga_id, self.resumes or request.resume
-            self.has_handler |= request.HasField("on_dead_letter")
+            self._handler_step = request.on_dead_letter if request.HasField("on_dead_letter") else self._handler_step
             self.timeout = request.timeout.ToTimedelta() or None
             return
         if isinstance(request, pb.AnnounceStepRequest):

@@ -573,7 +573,7 @@ async def test_unexpected_exception_of_a_validator_stores_nothing_and_may_recur(
 def test_registration_is_idempotent_and_marks_the_definition_for_older_nodes(shop):
     saga = shop.paying(Partial, compensation_failure_policy=CompensationFailurePolicy.HALT)
     resolved = resolve(saga.definition())
-    assert resolved.compensation_failure_policy == saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT_BUILT
+    assert resolved.compensation_failure_policy == saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT_EXTENDED
     assert resolve(resolved) == resolved
     resolved.ClearField("built_by")
     assert resolve(resolved).compensation_failure_policy == saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT
