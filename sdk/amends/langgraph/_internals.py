@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID, uuid5
 
 import langgraph.types
-from langchain_core.messages import AIMessage
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from langgraph.channels import BinaryOperatorAggregate, LastValue
 from langgraph.config import get_config
@@ -313,6 +313,17 @@ def is_from_caller(checkpoint: CheckpointTuple, parent: CheckpointTuple) -> bool
         return parent.metadata.get("source") == "input" and last_node(checkpoint) == START
     seen = [{k: v for k, v in each.checkpoint["versions_seen"].items() if v} for each in (checkpoint, parent)]
     return has_edit_of_other_node(parent) or (seen[0] == seen[1] and not sends(parent))
+
+
+def open_tool_calls(checkpoint: CheckpointTuple, calls: set[str | None]) -> set[str | None]:
+    """Return the ids of the last message's unanswered tool calls, given those from before a checkpoint's writes."""
+    for value in (value for _, channel, value in checkpoint.pending_writes or () if channel == "messages"):
+        for message in cast("list[object]", value if isinstance(value, list) else [value]):
+            if isinstance(message, ToolMessage):
+                calls = calls - {message.tool_call_id}
+            else:
+                calls = {call["id"] for call in message.tool_calls} if isinstance(message, AIMessage) else set()
+    return calls
 
 
 def fork_metadata(checkpoint: CheckpointTuple) -> dict[str, object]:

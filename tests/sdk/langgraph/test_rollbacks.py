@@ -6,6 +6,7 @@ from typing import Annotated, TypedDict
 from unittest.mock import patch
 
 import pytest
+from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint
@@ -166,11 +167,68 @@ async def test_pruned_thread_keeps_none_of_the_undone_work(shop):
     assert shop.names("t") == ["charge", "cup"]
 
 
-async def test_turn_outside_run_graph_keeps_the_state_that_it_saw(shop):
-    await shop.run(checkout(shop.saver, pays, fails), {"item": "tea"})
-    await checkout(shop.saver, lambda _: {"notes": ["hello"]}).ainvoke({}, shop.config)
+@pytest.mark.parametrize("saver", ["sqlite", "memory"])
+@pytest.mark.parametrize("turn", ["node", "subgraph", "exit_durability"])
+async def test_turn_outside_run_graph_stays_without_the_undone_work(shop, saver, turn):
+    saver = shop.saver if saver == "sqlite" else InMemorySaver()
+
+    def marks(state):
+        return {"cart": {"paid": True}, "messages": ["paid"], "city": "Oslo"}
+
+    def talks(state):
+        return {"cart": {"gift": True}, "messages": ["hello"]}
+
+    await shop.run(checkout(saver, pays, marks, fails), {"cart": {"size": "small"}, "messages": ["tea"]})
+    chat = checkout(saver, checkout(None, talks) if turn == "subgraph" else talks)
+    await chat.ainvoke({"messages": ["hi"]}, shop.config, durability="exit" if turn == "exit_durability" else None)
+    await chat.ainvoke({"city": "Oslo"}, shop.config)
+    run = await shop.run(checkout(saver, pays, ships), {"item": "cup"}, saga_id="t")
+    assert (run.status, shop.names("t")) == ("committed", ["charge", "cup"])
+    assert (run.values["cart"], run.values["city"]) == ({"size": "small", "gift": True}, "Oslo")
+    assert [each.content for each in run.values["messages"]] == ["tea", "hi", "hello", "hello"]
+
+
+@pytest.mark.parametrize("layout", ["node", "subgraph", "subgraph_with_state"])
+async def test_corrected_order_keeps_what_a_node_wrote_before_the_first_undone_step(shop, layout):
+    async def picks(state):
+        await current_saga().call("look", take, Item("look"), read_only=True)
+        wish = state["messages"][-1].content
+        return {} if wish == "again" else {"item": wish, "paid": False}
+
+    async def delivers(state):
+        await buy("ship", state["item"] if state["city"] == "oslo" else "sold-out")
+
+    first = picks if layout == "node" else checkout(layout == "subgraph_with_state" or None, picks)
+    graph = checkout(shop.saver, first, pays, delivers)
+    for name, wish, city in [("a", "piano", "oslo"), ("b", "tea", "x"), ("c", "again", "y"), ("d", "again", "oslo")]:
+        run = await shop.run(graph, {"messages": [wish], "city": city}, saga_id=name)
+    assert (run.status, shop.names("d")) == ("committed", ["charge", "look", "tea"])
+
+
+@pytest.mark.parametrize("item", ["tea", "sold-out"], ids=["undone", "rejected"])
+async def test_next_saga_has_no_tool_call_without_a_result(shop, item):
+    def calls(name):
+        return lambda _: {"messages": [AIMessage(name, tool_calls=[{"name": name, "args": {}, "id": name}])]}
+
+    def picks(state):
+        return {"messages": [ToolMessage("picked", tool_call_id="pick")], "item": "cup"}
+
+    graph = checkout(shop.saver, calls("pick"), picks, calls("pay"), lambda _: None, buys("charge", item), fails)
+    await shop.run(graph, {"messages": ["A cup."]})
     run = await shop.run(checkout(shop.saver, ships), {}, saga_id="t")
-    assert run.values["notes"] == ["paid", "hello"]
+    assert ([each.content for each in run.values["messages"]], shop.names("t")) == (
+        ["A cup.", "pick", "picked"],
+        ["cup"],
+    )
+
+
+async def test_undone_step_of_another_client_drops_the_work_of_all_nodes(shop):
+    await shop.run(checkout(shop.saver, lambda _: {"paid": True}, asks), {})
+    async with shop.client.attach("s") as saga:
+        await saga.call("charge", take, Item("charge"))
+        await saga.abort()
+    await shop.run(checkout(shop.saver, pays), {}, saga_id="t")
+    assert shop.names("t") == ["charge"]
 
 
 async def test_subgraph_with_its_own_state_forgets_a_refunded_charge(shop):

@@ -45,7 +45,7 @@ from amends.langgraph._thread.checkpoints import (
     next_superstep,
     recorded,
 )
-from amends.langgraph._thread.restores import restore
+from amends.langgraph._thread.restores import NOTHING_UNDONE, restore
 from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, Saga
 
 if TYPE_CHECKING:
@@ -174,12 +174,24 @@ class Invocation:
             return not await Thread(self.thread.saver, self._merged, saga_id).notes(FINAL_NOTE)
         return saga.state in ROLLBACK_STATES or (saga.abort_requested and not saga.point_of_no_return_passed)
 
-    async def _has_undone(self, client: SagaClient, saga_id: str) -> bool:
-        """Before the end of a rollback, and after a purge, any step that the graph has requested counts."""
+    async def _cutoff(self, client: SagaClient, saga_id: str) -> str | None:
+        """Return the id of a saga's last checkpoint before any undone step, or None if it has not rolled back.
+
+        Before the end of a rollback, and after a purge, any step that the graph has requested counts as undone.
+        """
+        if not await self._has_rolled_back(client, saga_id):
+            return None
+        thread = Thread(self.thread.saver, self._merged, saga_id)
+        requests = sorted(((max(places), step) for step, places in await thread.notes(STEP_NOTE)), reverse=True)
+        first = {step: checkpoint_id for checkpoint_id, step in requests}
+        undone = set(first)
         with suppress(SagaNotFoundError):
-            if (saga := await client.get(saga_id)).state == Saga.STATE_COMPENSATED and THREAD_LABEL in saga.labels:
-                return any(each.direction == DIRECTION_COMPENSATION or each.resolution for each in saga.intents)
-        return bool(await Thread(self.thread.saver, self._merged, saga_id).notes(STEP_NOTE))
+            saga = await client.get(saga_id)
+            if saga.state == Saga.STATE_COMPENSATED and THREAD_LABEL in saga.labels:
+                undone.clear()
+            undone |= {one.step for one in saga.intents if one.direction == DIRECTION_COMPENSATION or one.resolution}
+        start = min((each.checkpoint["id"] for each in await thread.inputs()), default="")
+        return min((first.get(step, start) for step in undone), default=NOTHING_UNDONE)  # other clients store no note
 
     async def _is_late_repeat(self, latest: RunnableConfig) -> bool:
         """Whether the call's `checkpoint_id` was the latest at its first try and no longer is. Refuse any other one."""
@@ -268,7 +280,7 @@ class Invocation:
         if self.is_new:
             channels = cast("Any", self._graph).channels  # an edit of a key with a reducer includes the undone work
             keys = [key for key in self._graph.stream_channels_list if isinstance(channels[key], LastValue)]
-            await restore(self.thread, partial(self._has_rolled_back, client), partial(self._has_undone, client), keys)
+            await restore(self.thread, partial(self._cutoff, client), keys)
 
     async def prepare(self) -> None:
         """Turn the input for a thread that already runs this saga into one that is safe to repeat."""

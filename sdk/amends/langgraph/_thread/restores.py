@@ -6,55 +6,112 @@ The checkpoints of the failed run stay in the thread's history.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Sequence
 from itertools import pairwise
 from typing import Any, cast
 from uuid import UUID
 
 from langgraph.checkpoint.base import CheckpointTuple, copy_checkpoint
 
-from amends.langgraph._internals import SENDS_CHANNEL, command_writes, fork_metadata, is_from_caller, triggers
+from amends.langgraph._internals import (
+    SENDS_CHANNEL,
+    command_writes,
+    fork_metadata,
+    is_from_caller,
+    open_tool_calls,
+    triggers,
+)
 from amends.langgraph._thread.checkpoints import SAGA_KEY, UNDONE_KEY, Thread, checkpoint_of, recorded
 
-_SagaTest = Callable[[str], Awaitable[bool]]
+NOTHING_UNDONE = "~"
+"""Sorts after every checkpoint id."""
 
 
 async def restore(
-    thread: Thread, has_rolled_back: _SagaTest, has_undone: _SagaTest, keys: Container[str], namespace: str = ""
+    thread: Thread, cutoff_of: Callable[[str], Awaitable[str | None]], keys: Container[str], namespace: str = ""
 ) -> None:
-    """Fork a graph if its latest sagas have rolled back. The caller's later writes to `keys` stay. Safe to repeat."""
-    undone, path, count, base = dict[str, bool](), list[CheckpointTuple](), 1, await thread.get(namespace)
-    while base is not None and (SAGA_KEY in base.metadata or base.metadata.get("source") == "update"):
-        if (saga_id := recorded(base, SAGA_KEY)) and saga_id not in undone:
-            if not await has_rolled_back(saga_id):
+    """Fork a graph if its latest sagas have rolled back. Safe to repeat.
+
+    Args:
+        thread: The thread of the new saga.
+        cutoff_of: Returns the id of a saga's last checkpoint before any undone step, or None if it has not rolled back.
+        keys: The keys without a reducer. The caller's later writes to them stay.
+        namespace: The graph's namespace.
+    """
+    cutoffs, path, base = dict[str, str](), list[CheckpointTuple](), await thread.get(namespace)
+    while base is not None and UNDONE_KEY not in base.metadata and not (cutoffs and _is_plain_run(base)):
+        if (saga_id := recorded(base, SAGA_KEY)) and saga_id not in cutoffs:
+            if (cutoff := await cutoff_of(saga_id)) is None:
                 break
-            undone[saga_id] = await has_undone(saga_id)
+            cutoffs[saga_id] = cutoff
         path.append(base)
-        count = len(path) if undone.get(saga_id) else count
         base = await thread.saver.aget_tuple(base.parent_config) if base.parent_config else None
-    if not undone:
+    if not cutoffs:
         return
-    for name in {name for each in undone if not namespace for name in await thread.heads(each)}:
+    for name in {name for each in cutoffs if not namespace for name in await thread.heads(each)}:
         if name and ":" not in name:  # before the root graph, so that a repeat finds the subgraph after a crash
-            await restore(thread, has_rolled_back, has_undone, (), name)
-    head, path = path[0].checkpoint, path[:count][::-1]  # from the input of the oldest saga that has undone a step
-    is_pruned = any(undone.values()) and path[0].metadata.get("source") != "input"
-    if not namespace and path[1:] and is_from_caller(path[1], path[0]):  # a subgraph's input comes from a node
-        del path[0]
-    start, edits = path[0], dict(command_writes(path[0]))
+            await restore(thread, cutoff_of, (), name)
+    while SAGA_KEY not in path[-1].metadata:
+        path.pop()
+    path.reverse()
+    head, end = path[-1].checkpoint, next((n for n, each in enumerate(path) if _is_plain_run(each)), len(path))
+    start, values = _before_undone_work(path[:end], min(cutoffs.values()), keys, is_root=not namespace)
+    if path[end:]:  # `graph.ainvoke` has continued from the undone work
+        start, undone = path[-1], path[end - 1].checkpoint["channel_values"]
+        values, given = _revert(thread, head["channel_values"], undone, values), _caller_writes(path[end:], keys)
+        values |= {key: head["channel_values"][key] for key in given.keys() & head["channel_values"]}
+    fork, stored = copy_checkpoint(start.checkpoint), start.checkpoint["channel_values"]
+    fork["channel_values"] = values = {k: v for k, v in values.items() if k not in (*triggers(start), SENDS_CHANNEL)}
+    version = thread.saver.get_next_version(max(head["channel_versions"].values(), default=None), None)
+    changed: dict[str, Any] = {k: version for k in stored | values if stored.get(k, ...) is not values.get(k, ...)}
+    fork["channel_versions"].update(changed)
+    # The id follows that of the head directly, so a duplicate start writes the same fork and hides no later checkpoint.
+    fork["id"] = str(UUID(int=UUID(head["id"]).int + 1))
+    metadata = cast("Any", {**fork_metadata(start), UNDONE_KEY: next(iter(cutoffs))})
+    await thread.saver.aput(thread.at(checkpoint_of(start.parent_config or {}), namespace), fork, metadata, changed)
+
+
+def _is_plain_run(checkpoint: CheckpointTuple) -> bool:
+    return SAGA_KEY not in checkpoint.metadata and checkpoint.metadata.get("source") != "update"
+
+
+def _before_undone_work(
+    path: Sequence[CheckpointTuple], cutoff: str, keys: Container[str], *, is_root: bool
+) -> tuple[CheckpointTuple, dict[str, Any]]:
+    """Return the last checkpoint up to `cutoff` with no unanswered tool call, and its values with the later edits."""
+    start = 1 if is_root and path[1:] and is_from_caller(path[1], path[0]) else 0  # a subgraph's input is a node's work
+    calls = set[str | None]()
+    for number, (parent, each) in enumerate(pairwise(path), 1):
+        if not (calls := open_tool_calls(parent, calls)) and each.checkpoint["id"] <= cutoff:
+            start = number
+    is_pruned = path[0].checkpoint["id"] > cutoff and path[0].metadata.get("source") != "input"
+    values = {} if is_pruned else path[start].checkpoint["channel_values"]
+    return path[start], values | _caller_writes(path[start:], keys)
+
+
+def _caller_writes(path: Sequence[CheckpointTuple], keys: Container[str]) -> dict[str, Any]:
+    """Return what inputs, `update_state` and `Command` have written to `keys` since the first checkpoint."""
+    edits = dict(command_writes(path[0]))
     for parent, each in pairwise(path):
         before, after = parent.checkpoint["channel_versions"], each.checkpoint["channel_versions"]
         values = each.checkpoint["channel_values"] if is_from_caller(each, parent) else {}
         edits |= {key: values[key] for key in values if after.get(key) != before.get(key)} | dict(command_writes(each))
-    fork, edits = copy_checkpoint(start.checkpoint), {key: edits[key] for key in edits if key in keys}
-    dropped = fork["channel_values"].keys() & (
-        fork["channel_values"] if is_pruned else {*triggers(start), SENDS_CHANNEL}
-    )
-    version = thread.saver.get_next_version(max(head["channel_versions"].values(), default=None), None)
-    changed: dict[str, Any] = dict.fromkeys([*dropped, *edits], version)
-    fork["channel_versions"].update(changed)
-    fork["channel_values"] = {key: value for key, value in fork["channel_values"].items() if key not in dropped} | edits
-    # The id follows that of the head directly, so a duplicate start writes the same fork and hides no later checkpoint.
-    fork["id"] = str(UUID(int=UUID(head["id"]).int + 1))
-    metadata = cast("Any", {**fork_metadata(start), UNDONE_KEY: next(iter(undone))})
-    await thread.saver.aput(thread.at(checkpoint_of(start.parent_config or {}), namespace), fork, metadata, changed)
+    return {key: edits[key] for key in edits if key in keys}
+
+
+def _revert(thread: Thread, latest: dict[Any, Any], undone: dict[Any, Any], earlier: dict[Any, Any]) -> dict[Any, Any]:
+    """Return `latest` with the `earlier` value wherever it still has the `undone` one, also within dicts and lists."""
+    values = latest.copy()
+    for key in latest.keys() & undone.keys():
+        now, old = latest[key], undone[key]
+        kinds = {type(cast("object", each)) for each in (now, old, earlier.get(key, old))}
+        if thread.digest(now) == thread.digest(old):
+            if key in earlier:
+                values[key] = earlier[key]
+            else:
+                del values[key]
+        elif kinds == {dict}:
+            values[key] = _revert(thread, now, old, earlier.get(key, {}))
+        elif kinds == {list} and thread.digest(now[: len(old)]) == thread.digest(old):
+            values[key] = earlier.get(key, []) + now[len(old) :]
+    return values
