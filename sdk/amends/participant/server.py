@@ -295,7 +295,12 @@ class ParticipantServer:
         running.health.stop_serving()
         running.streams.drain()
         await running.registration.stop_renewing()
-        await running.server.stop(self._stop_grace_s)
+        # As `asyncio.run` ends, it cancels gRPC's own task, so `stop` raises `CancelledError`. Outside a task of its
+        # own, that error makes gRPC corrupt a frame and crash the interpreter.
+        stopping = asyncio.create_task(running.server.stop(self._stop_grace_s))
+        await asyncio.wait([stopping])
+        if not stopping.cancelled():
+            stopping.result()
         if not await running.in_flight.wait_idle(CLEAN_UP_S):
             log.warning("participant %s stops with %d calls that did not end", self._name, running.in_flight.count)
         running.threads.close()
