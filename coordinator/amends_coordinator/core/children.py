@@ -128,14 +128,12 @@ def unsettled_child(saga: Saga, letter_id: DeadLetterId) -> SagaId | None:
 
 
 def check_resolution(parent: Saga, child: Saga, resolution: Resolution) -> None:
-    """Raise `CommandRefusedError` unless the state of an awaited child agrees with an operator's finding."""
+    """Raise `CommandRefusedError` if an operator states the outcome of an awaited child, which a retry would read."""
     link = child.links and child.links.parent
-    if not (link and link.saga_id == parent.id and link.is_awaited):
-        return
-    wrong = Resolution.DID_NOT_HAPPEN if child.state is SagaState.COMMITTED else Resolution.HAPPENED
-    if not child.state.ended or resolution is wrong:
-        advice = "retry the dead letter to take its outcome" + ("" if child.state.ended else ", or end that saga first")
-        raise CommandRefusedError(Refusal.RESOLUTION_REFUSED, f"child saga {child.id} is {child.state}; {advice}")
+    is_undone = resolution is Resolution.UNDONE_BY_HAND and child.state.ended
+    if link and link.saga_id == parent.id and link.is_awaited and not is_undone:
+        message = f"child saga {child.id} is {child.state}; retry the dead letter to take its outcome"
+        raise CommandRefusedError(Refusal.RESOLUTION_REFUSED, message)
 
 
 def plan_of(saga: Saga, call: Intent) -> ChildPlan:

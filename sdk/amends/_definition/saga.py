@@ -285,7 +285,8 @@ class Saga(Generic[In, Out]):
                 `saga.input.bank`. Required if several participants serve the method's service.
             guarantee: How the step's methods deduplicate calls. Default: each method's annotation. Without either,
                 `Guarantee.KEY` is assumed, and a retry at a static participant can mark the saga unproven.
-            on_unknown: What to do if the outcome stays unknown. Default: `COMPENSATE`, or `PARK` if a saga undoes it.
+            on_unknown: What to do if the outcome stays unknown. Default: `COMPENSATE`, or `PARK` if a saga undoes a
+                method.
             settle_delay: How long after the last attempt's deadline to trust an unsealed NOT_FOUND from the lookup.
                 Default: never.
             at_most_once: Do not retry the action after an unknown outcome.

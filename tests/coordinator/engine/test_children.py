@@ -214,12 +214,9 @@ async def test_handler_is_called_once_although_its_node_dies_first(cluster):
     assert (cluster.saga("s~kid").state, cluster.saga("s~kid").due_time) == (SagaState.COMPENSATION_FAILED, None)
 
 
-@pytest.mark.parametrize(
-    ("child_state", "refused", "accepted"),
-    [(COMMITTED, "DID_NOT_HAPPEN", "UNDONE_BY_HAND"), (COMPENSATED, "HAPPENED", "DID_NOT_HAPPEN")],
-)
+@pytest.mark.parametrize("child_state", [COMMITTED, COMPENSATED])
 @in_cluster
-async def test_operator_cannot_contradict_the_child_of_a_terminated_saga(cluster, child_state, refused, accepted):
+async def test_operator_cannot_state_the_outcome_of_a_terminated_sagas_child(cluster, child_state):
     """S4."""
     node = await cluster.add()
     await start(node, parent(sleep=timedelta(minutes=1)))
@@ -231,11 +228,12 @@ async def test_operator_cannot_contradict_the_child_of_a_terminated_saga(cluster
         await node.engine.commands.resolve(letter.id, ACTOR, resolution=Resolution(finding), response=None)
 
     with pytest.raises(CommandRefusedError, match="child saga s~kid is RUNNING"):
-        await resolve(accepted)
+        await resolve("UNDONE_BY_HAND")
     if child_state is COMPENSATED:
         await node.engine.commands.abort("s~kid", ACTOR)
     await asyncio.sleep(70)
-    with pytest.raises(CommandRefusedError, match=f"child saga s~kid is {child_state}"):
-        await resolve(refused)
-    await resolve(accepted)
-    assert cluster.saga().intent("kid", ACTION).resolution == accepted
+    for finding in ("HAPPENED", "DID_NOT_HAPPEN"):
+        with pytest.raises(CommandRefusedError, match=f"child saga s~kid is {child_state}"):
+            await resolve(finding)
+    await resolve("UNDONE_BY_HAND")
+    assert cluster.saga().intent("kid", ACTION).resolution is Resolution.UNDONE_BY_HAND

@@ -250,11 +250,13 @@ class Operator:
         first_seen_s = self._first_seen_s.setdefault(letter.dead_letter_id, self._host.now())
         children = self._evidence.started_by(letter.step, _letter(letter).direction)
         retries_first = self._saga.operator in ("retry", "force") or (reason == "TERMINATED" and not children)
+        # Only a retry takes the outcome of an awaited child. An operator can merely undo one by hand.
+        needs_retry = reason == "TERMINATED" and bool(children) and not self._undoes_child(letter)
         if reason in NOTICES:
             await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
         elif reason == "OUTCOME_UNKNOWN" and not letter.step:
             await self._decide_restored(letter, call)
-        elif reason != "LATE_REPORT" and retries_first and call not in self._retried:
+        elif needs_retry or (reason != "LATE_REPORT" and retries_first and call not in self._retried):
             await self._retry(letter, call)
         elif self._host.now() >= first_seen_s + self._host.quiet_s and all(map(_has_ended, children)):
             step = self._saga.step(letter.step)
@@ -262,6 +264,10 @@ class Operator:
                 finding = self._repair(account, letter, step, found)
             if finding is not None:
                 await self._resolve(letter, *finding)
+
+    def _undoes_child(self, letter):
+        is_action = letter.direction == saga_pb2.DIRECTION_ACTION
+        return is_action and self._saga.operator == "by_hand" and self._saga.step(letter.step).form == "step"
 
     async def _decide_restored(self, letter, call):
         """Decide a restored saga whose client has not returned. Only sagas that should commit lose writes."""
