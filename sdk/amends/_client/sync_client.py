@@ -227,10 +227,13 @@ class SyncSagaHandle(Generic[Out]):
         compensation: bool = False,
         timeout: timedelta | None = None,
     ) -> SyncSagaHandle[Any]: ...
-    def child(self, step: Any, item: int | None = None, **options: Any) -> SyncSagaHandle[Any]:
+    def child(
+        self, step: Any, item: int | None = None, *, compensation: bool = False, timeout: timedelta | None = None
+    ) -> SyncSagaHandle[Any]:
         """See `SagaHandle.child`."""
         refuse_sqlite_transaction()
-        return SyncSagaHandle(process_loop().run(lambda: self._async.child(step, item, **options)))
+        found = process_loop().run(lambda: self._async.child(step, item, compensation=compensation, timeout=timeout))
+        return SyncSagaHandle(found)
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
         """See `SagaHandle.end`."""
