@@ -1,6 +1,7 @@
 """Starts the processes under test and injects faults into them."""
 
 import asyncio
+import itertools
 import os
 import signal
 import time
@@ -41,6 +42,7 @@ class System:
             for name in ("node1", "node2", "node3")
         }
         self.participants = []
+        self._least_children = itertools.cycle((1, 0))  # every other kill waits for a node that runs a child
 
     @property
     def target(self):
@@ -58,7 +60,7 @@ class System:
         return rows[0]
 
     async def kill_node(self):
-        node_id, node = await self._busiest_node()
+        node_id, node = await self._busiest_node(least_children=next(self._least_children))
         killed_s = time.monotonic()
         await node.kill()
         owned = await self.query(f"SELECT id FROM saga WHERE owner = %s AND {UNFINISHED}", node_id)
@@ -91,12 +93,13 @@ class System:
         await asyncio.to_thread(self.standby.promote)
         self.primary = self.standby
 
-    async def _busiest_node(self):
+    async def _busiest_node(self, least_children=0):
         current = "SELECT DISTINCT ON (split_part(node_id, '-', 1)) node_id FROM node WHERE NOT fenced"
         (node_id,) = await self.until(f"""
             SELECT owner FROM saga
             WHERE {UNFINISHED} AND owner IN ({current} ORDER BY split_part(node_id, '-', 1), started_time DESC)
-            GROUP BY owner ORDER BY count(*) DESC
+            GROUP BY owner HAVING count(*) FILTER (WHERE strpos(id, '~') > 0) >= {least_children}
+            ORDER BY count(*) DESC
         """)
         return node_id, self.nodes[node_id.split("-")[0]]
 
