@@ -189,7 +189,7 @@ class Service:
         if function is None:
             return partial(self.step, concurrency=concurrency, rate=rate, aliases=aliases)
         kind: Any = MethodStep if _signature(function, 1).is_method else FunctionStep
-        step: FunctionStep[Any, Any] = kind(self, function, aliases)
+        step: FunctionStep[Any, Any] = kind(self, function, self._reserve, aliases)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
         for old in self.steps:  # A notebook has run the step's cell again. The other two functions may be elsewhere.
             is_same = old.name == step.name and type(old) is kind is FunctionStep
@@ -276,7 +276,13 @@ class FunctionStep(Generic[Req, Res]):
         response: The response class.
     """
 
-    def __init__(self, service: Service, function: Callable[[Req], Any], aliases: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        service: Service,
+        function: Callable[[Req], Any],
+        reserve: Callable[[str, object, list[str]], None],
+        aliases: Collection[str] = (),
+    ) -> None:
         parameters, response, _ = _signature(function, 1)
         self.service, self.function, self.name = service, function, function.__name__
         if len(parameters) != 1 or parameters[0] in (None, NoneType) or response is None:
@@ -296,12 +302,12 @@ class FunctionStep(Generic[Req, Res]):
         self.compensation_rpc, self.lookup_rpc = COMPENSATE + self.rpc, LOOKUP + self.rpc
         self.aliases = _checked_aliases(self.name, aliases, _FUNCTION_NAME, example="book_room")
         self.rpcs = (self.rpc, *map(camel_case, self.aliases))
+        self._reserve_rpcs = reserve
         self._method: tuple[int, Method[..., Req, Res]] | None = None
         self._reserve("", function)
 
     def _reserve(self, prefix: str, function: object) -> None:
-        rpcs = [prefix + rpc for rpc in self.rpcs]
-        self.service._reserve(self.name, function, rpcs)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        self._reserve_rpcs(self.name, function, [prefix + rpc for rpc in self.rpcs])
 
     def _types_of(self, function: Callable[..., object], count: int) -> tuple[list[Any], Any]:
         parameters, result, is_method = _signature(function, count)
