@@ -410,19 +410,19 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
         has_started_all = saga.links is not None and saga.links.notified == len(saga.dead_letters)
         if not (has_started_all and all(is_settled(store, each) for each in _handler_sagas(store, saga_id))):
             return False
-    calls = [intent for intent in saga.intents if intent.awaits_child]
+    calls = [intent for intent in saga.intents if intent.awaits_child] if saga.plan.child_call_count else []
     if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in calls):
         return False
-    active = any(intent.in_flight or intent.waiting for intent in saga.intents)
+    active = (intent.in_flight or intent.waiting for intent in saga.intents)  # lazy: most calls return without it
     if calls:  # The saga's timeout would only abort these children. A saga that has ended stays due, against retention.
-        return not active and (saga.state.ended or saga.due_time in (None, saga.deadline_time))
+        return not any(active) and (saga.state.ended or saga.due_time in (None, saga.deadline_time))
     if saga.state.value == "COMPENSATION_FAILED":
         return True
     if saga.state.ended or not saga.attention_required:
         return saga.state.ended and saga.due_time is None
     # Past the point of no return, a parked saga's timeout only opens another dead letter.
     only_timeout_due = saga.point_of_no_return_passed and saga.due_time == saga.deadline_time
-    return not active and (saga.due_time is None or only_timeout_due)
+    return not any(active) and (saga.due_time is None or only_timeout_due)
 
 
 def _is_blocked(store: MemoryStore, child_id: str) -> bool:
