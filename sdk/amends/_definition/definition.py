@@ -11,6 +11,7 @@ from amends._definition.descriptors import annotated_files, descriptor_of, descr
 from amends._definition.options import code_numbers
 from amends._definition.payloads import message_class
 from amends._definition.steps import CallOptions, StepKind, calls_of, can_be_undone, has_child
+from amends._shared.step_forms import DEFAULT_CONCURRENCY
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, saga_definition_pb2
 
@@ -145,6 +146,8 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
         message.MergeFrom(options.form)
         if options.concurrency:
             message.for_each.concurrency = options.concurrency
+        elif message.HasField("for_each") and not has_child(step):
+            message.for_each.concurrency = DEFAULT_CONCURRENCY  # as in stored definitions, or the version would change
         yield message
 
 

@@ -4,7 +4,7 @@ from enum import StrEnum
 
 from amends.v1.saga_definition_pb2 import Step, TimeSource
 
-MAX_ITEMS, MAX_CONCURRENCY = 1_000, 64
+MAX_ITEMS, MAX_CONCURRENCY, DEFAULT_CONCURRENCY = 1_000, 64, 8
 """The limits of a fan-out. One of child sagas may run all its items at once."""
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends._shared.payloads.rules import OFFSET_DATETIME, field_rule, pointless_test
-from amends._shared.step_forms import MAX_CONCURRENCY, Form, form_of, time_source
+from amends._shared.step_forms import DEFAULT_CONCURRENCY, MAX_CONCURRENCY, Form, form_of, time_source
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.definitions.bindings.flow import as_binding
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.bindings.sources import Scope
     from amends_coordinator.definitions.errors import ViolationList
 
-DEFAULT_CONCURRENCY = 8
 POLL_INTERVAL_US = 10 * SECOND_US
 LONGEST_FAN_OUT_NAME = 60
 """Leaves room for ".999" in the ledger's step column."""
