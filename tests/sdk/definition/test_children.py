@@ -103,12 +103,12 @@ def test_a_saga_undoes_an_ordinary_or_undo_only_step(order: Saga[Order, None]) -
     assert definition.on_compensated[0].action.detached
 
 
-def test_a_fan_out_leaves_its_default_concurrency_to_the_coordinator(order: Saga[Order, None]) -> None:
+def test_a_fan_out_of_children_leaves_its_default_concurrency_to_the_coordinator(order: Saga[Order, None]) -> None:
     order.for_each("plain", order.input.parcels, book)
     order.for_each("action", order.input.parcels, shipment, compensation=recall)
     order.for_each("undo", order.input.parcels, book).compensated_by(returns(Shipped("t")))
     order.for_each("given", order.input.parcels, shipment, compensation=returns, concurrency=1_000)
-    assert [step.for_each.concurrency for step in order.definition().steps] == [0, 0, 0, 1_000]
+    assert [step.for_each.concurrency for step in order.definition().steps] == [8, 0, 0, 1_000]
     with pytest.raises(DefinitionError, match="from 1 to 1,000, got 1001"):
         order.for_each("many", order.input.parcels, shipment, compensation=returns, concurrency=1_001)
     with pytest.raises(DefinitionError, match="from 1 to 64, got 65"):
