@@ -20,6 +20,7 @@ import grpc
 
 from amends._connection.channel import AnyCredentials
 from amends._definition.payloads.declarations import payload_classes
+from amends._shared.shutdown_guard import ShutdownGuard
 from amends._shared.threads import ThreadPool, abandon
 from amends._shared.tls.files import METADATA_OPTIONS
 from amends._shared.tracing import outside_trace
@@ -64,6 +65,7 @@ class _Registered(Protocol):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Running:
     server: grpc.aio.Server
+    guard: ShutdownGuard
     port: int
     health: Health
     streams: CallStreamHandler
@@ -265,6 +267,7 @@ class ParticipantServer:
         calls.streaming_instance_id = registration.instance_id if self._call_streams else None
         return _Running(
             server=server,
+            guard=ShutdownGuard(server),
             port=port,
             health=health,
             streams=streams,
@@ -295,12 +298,8 @@ class ParticipantServer:
         running.health.stop_serving()
         running.streams.drain()
         await running.registration.stop_renewing()
-        # As `asyncio.run` ends, it cancels gRPC's own task, so `stop` raises `CancelledError`. Outside a task of its
-        # own, that error makes gRPC corrupt a frame and crash the interpreter.
-        stopping = asyncio.create_task(running.server.stop(self._stop_grace_s))
-        await asyncio.wait([stopping])
-        if not stopping.cancelled():
-            stopping.result()
+        await running.server.stop(self._stop_grace_s)
+        running.guard.cancel()
         if not await running.in_flight.wait_idle(CLEAN_UP_S):
             log.warning("participant %s stops with %d calls that did not end", self._name, running.in_flight.count)
         running.threads.close()

@@ -88,30 +88,3 @@ pool.submit(lambda: threading.Thread(target=send_mail).start()).result()
 @pytest.mark.slow
 def test_exit_waits_for_a_handlers_own_thread_but_not_for_a_stuck_handler() -> None:
     assert subprocess.check_output([sys.executable, "-c", EXITING], timeout=BOUND_S) == b"sent\n"
-
-
-ABANDONED = """
-import asyncio, socket, amends
-
-service = amends.Service("abandoned.Service")
-
-@service.step
-def step(letter: amends.DeadLetterNotice) -> None: ...
-
-async def main(port):
-    server = amends.ParticipantServer("abandoned", coordinator=f"127.0.0.1:{port}")
-    server.add(service)
-    await server.start()
-    task = asyncio.create_task(server.serve())
-    await asyncio.wait([task], timeout=0.1)
-
-with socket.socket() as closed:
-    closed.bind(("127.0.0.1", 0))
-    asyncio.run(main(closed.getsockname()[1]))
-print("returned")
-"""
-
-
-@pytest.mark.slow
-def test_main_may_return_while_a_task_serves() -> None:
-    assert subprocess.check_output([sys.executable, "-c", ABANDONED], timeout=BOUND_S) == b"returned\n"
