@@ -202,6 +202,10 @@ redeploy: $(VENV)/.ready ## Deploy everyday edits while sagas run, and check the
 bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 takes about three minutes instead of nine
 	@$(RUN)/python -m benchmarks.bench $(if $(filter 1,$(QUICK)),--starts 1) $(ARGS)
 
+.PHONY: bench-cost
+bench-cost: $(VENV)/.ready ## Count bytecodes, statements and messages per saga, and fail above the recorded counts
+	@$(RUN)/python -m benchmarks.bench_cost $(ARGS)
+
 .PHONY: bench-peers
 bench-peers: $(VENV)/.ready ## Compare with DBOS and Restate (Restate needs npm, unshare and ip)
 	-@$(MAKE) -sk $(BENCH_VENV)/.ready .tools/restate/package-lock.json

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from itertools import cycle
 
 import grpc
 
 from amends import Committed, Retry, Saga, SagaClient, method
 from benchmarks.measuring import OneOrder
-from benchmarks.participant import NAMES, Behaviour
+from benchmarks.participant import NAMES, Behaviour, Context, NoOpService
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, ScenarioOutput, UndoRequest, UndoResponse
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer, StepServiceStub
 
@@ -20,20 +21,28 @@ CALL_TIMEOUT = timedelta(minutes=1)
 RETRY = Retry(maximum_delay=timedelta(hours=1), total_timeout=timedelta(hours=6))
 
 
-def order_saga(steps: int = 3) -> Saga[ScenarioInput, ScenarioOutput]:
+def order_saga(steps: int = 3, participants: Sequence[str | None] = NAMES) -> Saga[ScenarioInput, ScenarioOutput]:
     """Return a chain of steps that take turns at the participants. Each request and response carries `input.note`."""
     saga = Saga(f"bench-order-{steps}", input=ScenarioInput, output=ScenarioOutput, timeout=timedelta(hours=12))
     for number in range(steps):
         call = Do(name=saga.input.note, amount=saga.input.amount)
-        step = saga.step(f"step{number}", call, participant=NAMES[number % 3], timeout=CALL_TIMEOUT, retry=RETRY)
+        participant = participants[number % len(participants)]
+        step = saga.step(f"step{number}", call, participant=participant, timeout=CALL_TIMEOUT, retry=RETRY)
         step.compensated_by(Undo(effect_id=step.response.effect_id, name="order"))
     saga.output(ScenarioOutput)(effect_id=step.response.effect_id)
     return saga
 
 
-def declared(client: SagaClient, *, steps: int = 3, payload_bytes: int = 5, rejected: bool = False) -> OneOrder:
+def declared(
+    client: SagaClient,
+    *,
+    steps: int = 3,
+    payload_bytes: int = 5,
+    rejected: bool = False,
+    participants: Sequence[str | None] = NAMES,
+) -> OneOrder:
     """Run orders as declared sagas. If `rejected`, the third step fails and two are compensated."""
-    saga, note = order_saga(steps), "x" * payload_bytes
+    saga, note = order_saga(steps, participants), "x" * payload_bytes
     amount = Behaviour.REJECT_AT_THIRD if rejected else Behaviour.SUCCEED
 
     async def one() -> None:
@@ -74,3 +83,14 @@ def direct(channels: Mapping[str, grpc.aio.Channel]) -> OneOrder:
             await stub.Do(DoRequest(name="order", amount=Behaviour.SUCCEED), timeout=CALL_TIMEOUT.total_seconds())
 
     return one
+
+
+class RelayingService(NoOpService):
+    """The steps of an embedded saga. Each calls the next participant."""
+
+    def __init__(self, channels: Mapping[str, grpc.aio.Channel]) -> None:
+        self._stubs = cycle([StepServiceStub(channel) for channel in channels.values()])
+
+    async def Do(self, request: DoRequest, context: Context) -> DoResponse:
+        """Pass the request on."""
+        return await next(self._stubs).Do(request, timeout=CALL_TIMEOUT.total_seconds())

@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 import socket
 import tempfile
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
 
-from amends import SagaClient
+from amends import SagaClient, embedded
 from amends._connection.channel import open_channel
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator.ledger.factory import upgrade
-from benchmarks.load import declared, direct, order_saga
+from benchmarks.load import RelayingService, declared, direct, order_saga
 from benchmarks.measuring import Load, OneOrder, closed_loop
-from benchmarks.participant import NAMES, Behaviour
+from benchmarks.participant import NAMES, Behaviour, NoOpService
 from benchmarks.scratch import scratch
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.postgres import PostgresServer, find_package
@@ -44,10 +44,16 @@ class Node:
 
 
 class Testbed:
-    """The processes of one measurement. `stack` stops them."""
+    """The processes of one measurement. `stack` stops them.
 
-    def __init__(self, stack: AsyncExitStack, folder: Path) -> None:
-        self.stack, self.folder = stack, folder
+    `launcher` is a module, with its arguments, that runs each process. `python_path` selects another checkout.
+    """
+
+    def __init__(
+        self, stack: AsyncExitStack, folder: Path, *, launcher: Sequence[str] = (), python_path: str = ""
+    ) -> None:
+        self.stack, self.folder, self._launcher = stack, folder, launcher
+        self._environment = {"PYTHONPATH": python_path} if python_path else {}
         self.participants: dict[str, Process] = {}
         self.channels: dict[str, grpc.aio.Channel] = {}
         self._postgres: PostgresServer | None = None
@@ -73,7 +79,8 @@ class Testbed:
     async def node(self, **settings: str) -> Node:
         """Start a coordinator, by default on a new SQLite ledger. Settings are named without `AMENDS_`."""
         environment = {f"AMENDS_{name}": value for name, value in (SETTINGS | settings).items()}
-        process = coordinator(Path(tempfile.mkdtemp(dir=self.folder)), forked=False, **environment)
+        data = Path(tempfile.mkdtemp(dir=self.folder))
+        process = coordinator(data, forked=False, launcher=self._launcher, **environment, **self._environment)
         await self._start(process)
         async with open_channel(process.address) as channel:
             for name, participant in self.participants.items():
@@ -83,6 +90,16 @@ class Testbed:
         if settings.get("LEDGER_URL", "").startswith("postgresql"):
             pids["database"] = [int((self._postgres.folder / "data" / "postmaster.pid").read_text().split()[0])]
         return Node(process, await self._clients(process.address, int(settings.get("WORKERS", 1))), pids)
+
+    async def embedded(self, url: str | None = None, *, own_steps: bool = False) -> OneOrder:
+        """Embed a coordinator in this process, by default on a new SQLite ledger.
+
+        As in a DBOS workflow, each step calls a participant. With `own_steps`, a step does nothing.
+        """
+        url = url or f"sqlite:///{tempfile.mkdtemp(dir=self.folder)}/ledger.db"
+        service = NoOpService() if own_steps else RelayingService(self.channels)
+        client = await self.stack.enter_async_context(embedded(url, services=[service], settings={"retention_s": 0}))
+        return declared(client, participants=[None])
 
     async def _clients(self, address: str, workers: int) -> list[SagaClient]:
         """Connect one client to each worker. The kernel assigns connections at random, so this takes several tries."""
@@ -104,7 +121,8 @@ class Testbed:
         reserved.bind(("127.0.0.1", 0))
         for name in NAMES:
             arguments = [name, f"127.0.0.1:{reserved.getsockname()[1]}", str(self.folder / name)]
-            self.participants[name] = Process(["benchmarks.participant", *arguments], {}, self.folder / f"{name}.log")
+            command = [*self._launcher, "benchmarks.participant", *arguments]
+            self.participants[name] = Process(command, self._environment, self.folder / f"{name}.log")
         await asyncio.gather(*map(self._start, self.participants.values()))
         for name, process in self.participants.items():
             self.channels[name] = await self.stack.enter_async_context(open_channel(process.address))
@@ -119,10 +137,10 @@ def has_postgres() -> bool:
 
 
 @asynccontextmanager
-async def running() -> AsyncGenerator[Testbed]:
+async def running(*, launcher: Sequence[str] = (), python_path: str = "") -> AsyncGenerator[Testbed]:
     """Yield a testbed with its participants."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=scratch()) as folder:
         async with AsyncExitStack() as stack:
-            testbed = Testbed(stack, Path(folder))
+            testbed = Testbed(stack, Path(folder), launcher=launcher, python_path=python_path)
             await testbed.start_participants()
             yield testbed

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.fork_server import ForkedProcess, fork
@@ -117,8 +118,8 @@ class Process:
         raise AssertionError(f"{self._arguments[0]} ended before it listened:\n{self.log_text()}")
 
 
-def coordinator(data: Path, *, forked: bool = True, **settings: str) -> Process:
-    """A coordinator on a SQLite ledger in `data`, with frequent sweeps."""
+def coordinator(data: Path, *, forked: bool = True, launcher: Sequence[str] = (), **settings: str) -> Process:
+    """A coordinator on a SQLite ledger in `data`, with frequent sweeps. `launcher` is a module that runs it."""
     path = data / "ledger.db"
     chooses_ledger = settings.keys() & {"AMENDS_LEDGER_URL", "PYTHONPATH"}  # An earlier release creates its own.
     environment = {
@@ -129,7 +130,7 @@ def coordinator(data: Path, *, forked: bool = True, **settings: str) -> Process:
         "AMENDS_STOP_GRACE_S": "1",
         **settings,
     }
-    return Process(["amends_coordinator"], environment, data / "coordinator.log", forked=forked)
+    return Process([*launcher, "amends_coordinator"], environment, data / "coordinator.log", forked=forked)
 
 
 def participant(data: Path, coordinator_address: str) -> Process:

@@ -1,0 +1,173 @@
+"""`make bench-cost`: counts what one three-step saga costs, and fails if a count has risen above its recorded value.
+
+Wall time on a shared machine hides a change of 3%, and a count does not. Counts still vary a little, because timing
+decides how many sagas share a ledger write or a stream message. Each case therefore reports its cheapest round.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import re
+import signal
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from benchmarks.counter import ProcessCounter
+from benchmarks.load import client_driven, declared
+from benchmarks.measuring import Figures, OneOrder, publish
+from benchmarks.scratch import scratch
+from benchmarks.testbed import running
+
+CASES = ("declared", "client_driven", "embedded")
+RECORD = Path(__file__).with_name("recorded_cost.json")
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+MARGIN = 0.1
+"""How far a count of bytecodes may exceed its record. Runs on an idle machine differ by about 2%."""
+TRAFFIC_MARGIN = 0.5
+"""The same for statements and messages, which depend more on how sagas fall into batches."""
+WAVES = 4
+"""Each round starts this many groups of sagas, one after the other."""
+LAYER = re.compile(r"/(amends_coordinator|amends)/(\w+)[\w/]*\.py$")
+
+
+def layer_of(file: str) -> str:
+    """Return the package of amends that has a file, or `libraries`."""
+    if found := LAYER.search(file):
+        return found[2] if found[1] == "amends_coordinator" else f"sdk_{found[2].lstrip('_')}"
+    return "benchmark" if "/benchmarks/" in file else "libraries"
+
+
+async def totals_of(pids: Sequence[int], folder: Path) -> Counter[str]:
+    """Return the sum of the totals of processes that run under `benchmarks.counter`."""
+    totals: Counter[str] = Counter()
+    for pid in pids:
+        file = folder / f"{pid}.json"
+        os.kill(pid, signal.SIGUSR1)
+        async with asyncio.timeout(60):
+            while not file.exists():  # noqa: ASYNC110 - another process writes it
+                await asyncio.sleep(0.002)
+        totals.update(json.loads(file.read_text()))
+        file.unlink()
+    return totals
+
+
+class Round(dict[str, Counter[str]]):
+    """The totals of one round, by process."""
+
+    def by_layer(self, process: str) -> Counter[str]:
+        layers: Counter[str] = Counter()
+        for key, count in self[process].items():
+            if key.startswith("bytecodes"):
+                layers[layer_of(key.split("\t")[1])] += count
+        del layers["benchmark"]
+        return layers
+
+    def bytecodes(self) -> int:
+        return sum(self.by_layer(process).total() for process in self)
+
+
+async def count_round(
+    order: OneOrder, in_flight: int, counter: ProcessCounter, own: str, pids: Mapping[str, list[int]], folder: Path
+) -> Round:
+    """Run one round. `own` names this process, and `pids` the others."""
+    before = {process: await totals_of(group, folder) for process, group in pids.items()} | {own: counter.totals()}
+    for _ in range(WAVES):
+        await asyncio.gather(*(order() for _ in range(in_flight)))
+    after = {own: counter.totals()} | {process: await totals_of(group, folder) for process, group in pids.items()}
+    return Round({process: after[process] - before[process] for process in before})
+
+
+async def count_case(case: str, *, in_flight: int, rounds: int, postgres: bool, source: Path | None) -> Round:
+    """Return the cheapest round of a case. A further, first round warms the processes up."""
+    with tempfile.TemporaryDirectory(prefix="cost-", dir=scratch()) as folder:
+        python_path = f"{source}/sdk{os.pathsep}{source}/coordinator" if source else ""
+        async with running(launcher=("benchmarks.counter", folder), python_path=python_path) as testbed:
+            url = testbed.database() if postgres else None
+            counter = ProcessCounter()
+            testbed.stack.callback(counter.stop)
+            if case == "embedded":
+                own, pids, order = "application", {}, await testbed.embedded(url, own_steps=True)
+            else:
+                node = await testbed.node(SWEEP_INTERVAL_S="60", **{"LEDGER_URL": url} if url else {})
+                own, pids = (
+                    "client",
+                    {"coordinator": [node.process.pid], "participant": node.other_pids["participants"]},
+                )
+                order = (declared if case == "declared" else client_driven)(node.clients[0])
+            counted = [await count_round(order, in_flight, counter, own, pids, Path(folder)) for _ in range(rounds + 1)]
+    return min(counted[1:], key=Round.bytecodes)
+
+
+def figures_of(case: str, counted: Round, sagas: int) -> Figures:
+    """Return the counts per saga. The name of a layer's count has a dot."""
+    figures: Figures = {}
+    for process in counted:
+        layers = counted.by_layer(process)
+        figures[f"{case}_{process}_bytecodes"] = layers.total() // sagas
+        figures |= {f"{case}_{process}_bytecodes.{name}": n // sagas for name, n in layers.most_common() if n >= sagas}
+    for name in ("statements", "messages"):
+        figures[f"{case}_{name}"] = round(sum(totals[name] for totals in counted.values()) / sagas, 2)
+    return figures
+
+
+def print_functions(counted: Round, sagas: int, limit: int) -> None:
+    """Print the most expensive functions of each process, with their bytecodes and calls per saga."""
+    for process, totals in counted.items():
+        for key in [key for key, _ in totals.most_common() if key.startswith("bytecodes")][:limit]:
+            _, file, name = key.split("\t")
+            calls = totals[f"calls\t{file}\t{name}"]
+            short = re.sub(r".*/(amends_coordinator|sdk|site-packages|python3\.\d+)/", "", file)
+            print(f"{process} {totals[key] / sagas:7.0f} {calls / sagas:6.1f} {short}:{name}")
+
+
+def excesses(figures: Mapping[str, float], recorded: Mapping[str, float]) -> list[str]:
+    """Describe each figure that exceeds its recorded value by more than its margin."""
+    return [
+        f"{name} is {figures[name]}, and {value} is recorded"
+        for name, value in recorded.items()
+        if figures.get(name, 0) > value * (1 + (MARGIN if name.endswith("bytecodes") else TRAFFIC_MARGIN))
+    ]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--case", choices=CASES, action="append", help="default: all")
+    parser.add_argument("--in-flight", type=int, default=16)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--postgres", action="store_true", help="keep the ledger in PostgreSQL")
+    parser.add_argument("--source", type=Path, help="another checkout, for the coordinator and the participants")
+    parser.add_argument("--functions", type=int, default=0, help="list this many functions of each process")
+    parser.add_argument("--record", action="store_true", help="store the counts as the new limits")
+    options = vars(parser.parse_args())
+    cases, functions, record = options.pop("case") or CASES, options.pop("functions"), options.pop("record")
+    figures: Figures = {}
+    for case in cases:
+        counted, sagas = asyncio.run(count_case(case, **options)), WAVES * options["in_flight"]
+        print_functions(counted, sagas, functions)
+        figures |= figures_of(case, counted, sagas)
+    publish("bench-cost", figures)
+
+    records = json.loads(RECORD.read_text())
+    is_standard = all(options[name] == parser.get_default(name) for name in ("in_flight", "postgres", "source"))
+    if record and is_standard:
+        records.setdefault(PYTHON, {}).update({name: value for name, value in figures.items() if "." not in name})
+        RECORD.write_text(json.dumps(records, indent=2) + "\n")
+    elif record:
+        sys.exit("--record needs the default --in-flight, --postgres and --source")
+    if is_standard and (found := excesses(figures, records.get(PYTHON, {}))):
+        sys.exit("\n".join([*found, "remove the cost, or accept it with `make bench-cost ARGS=--record`"]))
+    if "declared" in cases:
+        counts = (
+            f"{each}_bytecodes={figures[f'declared_{each}_bytecodes']}" for each in ("coordinator", "participant")
+        )
+        print("bench_cost:", *counts)
+
+
+if __name__ == "__main__":
+    main()
