@@ -49,7 +49,7 @@ markdown_extensions:
 
 nav:
   - index.md
-  - Tutorial:
+  - Start:
       - tutorial/first-saga.md
       - tutorial/crash-recovery.md
       - tutorial/database.md
@@ -60,45 +60,39 @@ nav:
       - guides/running-sagas.md
       - guides/control-flow.md
       - guides/child-sagas.md
-      - guides/requests.md
       - guides/client-driven.md
-      - guides/embedded.md
-      - guides/web-frameworks.md
-      - guides/agents.md
-      - guides/langgraph.md
       - guides/testing.md
-      - guides/virtual-time.md
   - Write services:
       - guides/function-steps.md
-      - guides/http.md
       - guides/participants.md
       - guides/remote-participants.md
-      - guides/static-participants.md
+      - guides/http.md
       - guides/barrier.md
-      - guides/existing-service.md
       - guides/outbox.md
+  - Integrations:
+      - guides/embedded.md
+      - guides/web-frameworks.md
       - guides/django.md
+      - guides/agents.md
+      - guides/langgraph.md
   - Deploy:
       - guides/deployment.md
       - guides/changing-code.md
       - guides/containers.md
       - guides/high-availability.md
+      - guides/backup-and-restore.md
+      - guides/upgrades.md
       - guides/security.md
       - guides/teams.md
-      - guides/encryption.md
-      - guides/production.md
   - Operate:
       - guides/troubleshooting.md
-      - guides/console.md
       - guides/inspecting.md
       - guides/dead-letters.md
-      - guides/holds.md
       - guides/alerts.md
       - guides/grpcurl.md
   - Concepts:
       - concepts/semantics.md
       - concepts/child-sagas.md
-      - concepts/client-driven.md
       - concepts/failure-model.md
       - concepts/saga-states.md
       - concepts/alternatives.md
@@ -117,9 +111,9 @@ nav:
       - reference/fault-matrix.md
       - reference/adk.md
       - reference/langgraph.md
-      - reference/edge-cases.md
-      - reference/older-releases.md
+      - reference/inference.md
   - Internals:
+      - internals/design.md
       - internals/architecture.md
       - internals/invariants.md
       - internals/fault-testing.md

@@ -90,7 +90,7 @@ def test_static_participant_receives_the_key_in_its_request(terminal):
     server.add_insecure_port(terminal.address(7300))
     server.start()
     terminal.callback(lambda: server.stop(None).wait())
-    terminal.follow(GUIDES / "static-participants.md")
+    terminal.follow(GUIDES / "remote-participants.md")
     assert [UUID(number).version for number in numbers] == [5]
 
 

@@ -1,4 +1,4 @@
-"""Runs the service in docs/guides/existing-service.md before and after the page's diff."""
+"""Runs the service in docs/guides/participants.md before and after the page's diff."""
 
 import sqlite3
 from contextlib import closing
@@ -10,7 +10,7 @@ from tests.support.docs.pages import DOCS, named_files
 from tests.support.docs.terminal import TIMEOUT_S
 from tests.support.participant.serving import as_step
 
-DIFFS = named_files(DOCS / "guides" / "existing-service.md")
+DIFFS = named_files(DOCS / "guides" / "participants.md")
 OK, REJECTED = grpc.StatusCode.OK, grpc.StatusCode.FAILED_PRECONDITION
 
 

@@ -8,4 +8,4 @@ from tests.support.docs.pages import DOCS
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_guide(terminal):
-    terminal.follow(DOCS / "guides" / "requests.md")
+    terminal.follow(DOCS / "guides" / "defining-sagas.md")
