@@ -220,7 +220,7 @@ bench-limits: $(VENV)/.ready ## Run every limit at a tenth, in full and past it,
 	@$(RUN)/python -m benchmarks.bench_limits $(ARGS)
 
 .PHONY: bench-report
-bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from the last bench, bench-peers and bench-growth
+bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from the last bench, bench-peers, bench-growth and bench-cost
 	@$(BENCH_VENV)/bin/python -m benchmarks.report
 
 .PHONY: bench-list

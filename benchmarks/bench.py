@@ -10,17 +10,23 @@ import argparse
 import asyncio
 
 from benchmarks.effects import create_tables
-from benchmarks.load import client_driven, inserting
-from benchmarks.measuring import Figures, Load, Rounds, publish
+from benchmarks.load import client_driven, declared, inserting
+from benchmarks.measuring import Figures, Load, Rounds, after_silence, publish
 from benchmarks.participant import Behaviour
 from benchmarks.testbed import Testbed, has_postgres, running
 from tests.support.telemetry.receiver import receiver
 
 LATENCY_VARIANTS = ("bare", "stream", "unary", "postgres", "client_driven", "compensated")
+SILENCE_S = 0.6
+"""The pause before an order at low traffic. It is longer than a call stream stays open without calls."""
+QUIET_ORDERS_PER_ROUND = 3
 
 
-async def variants(testbed: Testbed, *, postgres: bool) -> dict[str, Load]:
-    """Start the coordinators. Variants that are compared take neighbouring turns where possible."""
+async def variants(testbed: Testbed, *, postgres: bool) -> tuple[dict[str, Load], dict[str, Load]]:
+    """Start the coordinators, and return the loads for steady and for low traffic.
+
+    Variants that are compared take neighbouring turns where possible.
+    """
     collector = await testbed.stack.enter_async_context(receiver())
     stream, unary, telemetry = await asyncio.gather(
         testbed.node(),
@@ -35,26 +41,31 @@ async def variants(testbed: Testbed, *, postgres: bool) -> dict[str, Load]:
         url = create_tables(testbed.database(migrated=False))
         loads["plain"] = stream.load(inserting, url=url, behaviour=Behaviour.INSERT)
         loads["barrier"] = stream.load(inserting, url=url, behaviour=Behaviour.INSERT_BEHIND_BARRIER)
-    return loads | {"compensated": stream.load(rejected=True), "client_driven": stream.load(client_driven)}
+    loads |= {"compensated": stream.load(rejected=True), "client_driven": stream.load(client_driven)}
+    nodes = {"stream": stream, "unary": unary}
+    return loads, {name: after_silence(declared(node.clients[0]), SILENCE_S) for name, node in nodes.items()}
 
 
 async def measure(*, in_flight: int, seconds: float, rounds: int, starts: int, postgres: bool) -> Figures:
     """Run `rounds` per process start. Memory layout changes speed by a few percent between starts."""
-    busy, alone = Rounds(), Rounds()
+    busy, alone, quiet = Rounds(), Rounds(), Rounds()
     for _ in range(starts):
         async with running() as testbed:
-            loads = await variants(testbed, postgres=postgres)
+            loads, quiet_loads = await variants(testbed, postgres=postgres)
             await busy.run(loads, in_flight, seconds, rounds)
             await alone.run({name: loads[name] for name in LATENCY_VARIANTS if name in loads}, 1, seconds / 3, rounds)
-    return {"method": f"{starts * rounds} rounds of {seconds:g} s"} | report(busy, alone, in_flight)
+            await quiet.run(quiet_loads, 1, 0, rounds * QUIET_ORDERS_PER_ROUND)
+    return {"method": f"{starts * rounds} rounds of {seconds:g} s"} | report(busy, alone, quiet, in_flight)
 
 
-def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
+def report(busy: Rounds, alone: Rounds, quiet: Rounds, in_flight: int) -> Figures:
     figures: Figures = {}
     for name, turns in busy.items():
         figures[f"{name}_per_s_{in_flight}"] = busy.median(name)
         figures |= {f"cpu_us_{name}_{group}": busy.cpu_us(name, group) for group in turns[0].cpu_us}
     figures |= {f"{name}_p50_ms_1": alone.median(name, "p50_ms") for name in alone}
+    figures |= {f"{name}_p50_ms_quiet": quiet.median(name, "p50_ms") for name in quiet}
+    figures["latency_stream_vs_unary_quiet"] = quiet.ratio("stream", "unary", "p50_ms")
     ratios = {name: busy.ratio(name, "bare") for name in busy if name != "bare"}
     if "postgres" in ratios:
         ratios["postgres_1_worker"] = ratios["postgres"]

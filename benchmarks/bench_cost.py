@@ -33,7 +33,7 @@ TRAFFIC_MARGIN = 0.5
 """The same for statements and messages, which depend more on how sagas fall into batches."""
 WAVES = 4
 """Each round starts this many groups of sagas, one after the other."""
-LAYER = re.compile(r"/(amends_coordinator|amends)/(\w+)[\w/]*\.py$")
+LAYER = re.compile(r"/(amends_coordinator|sdk/amends)/(\w+)[\w/]*\.py$")
 
 
 def layer_of(file: str) -> str:

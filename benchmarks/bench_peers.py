@@ -17,7 +17,7 @@ import subprocess
 import sys
 
 from benchmarks.load import client_driven
-from benchmarks.measuring import Figures, Load, Measured, Rounds, progress, publish
+from benchmarks.measuring import Figures, Load, Measured, Rounds, closed_loop, progress, publish
 from benchmarks.testbed import Testbed, has_postgres, running
 from tests.support.processes import CHECKOUT, free_port, spawn_async
 
@@ -25,7 +25,12 @@ ENVIRONMENT = CHECKOUT / ".venv-bench"
 PYTHON = ENVIRONMENT / "bin" / "python"
 RESTATE_GLOB = ".tools/restate/node_modules/@restatedev/restate-server-*/bin/restate-server"
 REPLY_TIMEOUT_S = 60
-COMPARED = {"client_driven_": "postgres_client_driven", "unary_": "postgres_unary", "": "postgres_stream"}
+COMPARED = {
+    "client_driven_": "postgres_client_driven",
+    "embedded_": "postgres_embedded",
+    "unary_": "postgres_unary",
+    "": "postgres_stream",
+}
 
 # The user is not root inside the namespace, because PostgreSQL refuses to run as root.
 ISOLATE = (
@@ -102,6 +107,8 @@ async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
                 node = await testbed.node(CALL_STREAMS=str(transport == "stream"), **ledger)
                 loads[f"{database}_{transport}"] = node.load()
             loads[f"{database}_client_driven"] = node.load(client_driven)
+        if has_postgres():
+            loads["postgres_embedded"] = closed_loop(await testbed.embedded(testbed.database()))
         for name, start in (("restate", restate), ("dbos", dbos)):
             try:
                 loads[name], figures[f"{name}_version"] = await start(testbed)
@@ -116,14 +123,17 @@ def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
     """`ratio_vs_PEER` compares amends on PostgreSQL with streams, and `ratio_unary_vs_PEER` without.
 
     `ratio_client_driven_vs_PEER` compares the style that the peers have: steps that ordinary code chooses.
+    `ratio_embedded_vs_PEER` compares the layout that DBOS has: a library in the client's process.
+    Each ratio of throughput has a ratio of a lone saga's latency, named `latency_` instead of `ratio_`.
     """
     figures: Figures = {}
     for name in busy:
         figures |= {f"{name}_per_s_{in_flight}": busy.median(name), f"{name}_p50_ms_1": alone.median(name, "p50_ms")}
     for peer in ("dbos", "restate"):
         for style, ours in COMPARED.items():
-            key = f"ratio_{style}vs_{peer}"
-            figures[key] = busy.ratio(ours, peer) if peer in busy and ours in busy else "missing"
+            has_both = peer in busy and ours in busy
+            figures[f"ratio_{style}vs_{peer}"] = busy.ratio(ours, peer) if has_both else "missing"
+            figures[f"latency_{style}vs_{peer}"] = alone.ratio(ours, peer, "p50_ms") if has_both else "missing"
     return figures
 
 

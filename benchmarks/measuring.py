@@ -9,10 +9,12 @@ import platform
 import re
 import statistics
 import sys
+import sysconfig
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib.metadata import version
 from pathlib import Path
 from typing import TypeAlias
 
@@ -56,6 +58,16 @@ def closed_loop(*orders: OneOrder, **pids: Sequence[int]) -> Load:
         count, took_s = len(latencies_s), time.perf_counter() - begin_s
         cpu_us = {name: (after_s - before_s[name]) / count * 1e6 for name, after_s in used_s().items()}
         return Measured(count, count / took_s, statistics.median(latencies_s) * 1e3, cpu_us)
+
+    return turn
+
+
+def after_silence(order: OneOrder, silence_s: float) -> Load:
+    """Return a load whose turn is a single order, which follows a silence. It ignores the size of the turn."""
+
+    async def turn(_in_flight: int, _seconds: float) -> Measured:
+        await asyncio.sleep(silence_s)
+        return await closed_loop(order)(1, 0)
 
     return turn
 
@@ -134,10 +146,16 @@ def progress(message: str) -> None:
 
 def publish(benchmark: str, figures: Figures) -> None:
     """Print the figures, and save them for `make bench-report`."""
-    machine = f"{len(os.sched_getaffinity(0))} {platform.machine()} cores, Python {platform.python_version()}"
-    text = "".join(f"{key}={_format(value)}\n" for key, value in {"machine": machine, **figures}.items())
+    text = "".join(f"{key}={_format(value)}\n" for key, value in {"machine": _machine(), **figures}.items())
     print(text, end="")
     (scratch() / f"{benchmark}.txt").write_text(text)
+
+
+def _machine() -> str:
+    """Name the cores, the Python build and grpcio. Each of the last two changes the figures by a tenth or more."""
+    is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    python = f"{'optimized' if is_optimized else 'unoptimized'} Python {platform.python_version()}"
+    return f"{len(os.sched_getaffinity(0))} {platform.machine()} cores, {python}, grpcio {version('grpcio')}"
 
 
 def _format(value: float | str) -> str:

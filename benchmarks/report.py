@@ -10,7 +10,8 @@ from pathlib import Path
 from benchmarks.scratch import scratch
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "internals" / "performance.md"
-BENCHMARKS = ("bench", "bench-peers", "bench-growth")
+BENCHMARKS = ("bench", "bench-peers", "bench-growth", "bench-cost")
+MISSING = "(missing)"
 SYSTEMS = {
     "bare": "Direct unary calls, no durability",
     "sqlite_stream": "amends, SQLite, call streams",
@@ -19,6 +20,7 @@ SYSTEMS = {
     "postgres_unary": "amends, PostgreSQL, unary calls",
     "sqlite_client_driven": "amends, SQLite, client-driven, call streams",
     "postgres_client_driven": "amends, PostgreSQL, client-driven, call streams",
+    "postgres_embedded": "amends, PostgreSQL, embedded, unary calls",
     "restate": "Restate {restate_version}, unary calls",
     "dbos": "DBOS {dbos_version}, PostgreSQL, unary calls",
 }
@@ -32,9 +34,11 @@ BENCH = """`make bench` ({method}; {machine}) gives throughput as a ratio to dir
 * SQLite: {ratio_stream_vs_bare_64} with streams and {ratio_unary_vs_bare_64} with unary calls.
 * PostgreSQL: {ratio_postgres_1_worker_vs_bare_64} with one worker and {ratio_postgres_2_workers_vs_bare_64} with two. \
 A lone saga takes {latency_postgres_vs_bare_1} times as long as its direct calls.
+* After 0.6 s of silence, a saga on SQLite takes {stream_p50_ms_quiet} ms with streams and {unary_p50_ms_quiet} ms \
+with unary calls.
 * Sagas that fail at the third step and compensate two: {ratio_compensated_vs_bare_64}. \
 Client-driven sagas: {ratio_client_driven_vs_bare_64}.
-* OTLP metrics with 1% of traces cost {telemetry_cost} of the throughput.
+* The cost of OTLP metrics with 1% of traces is {telemetry_cost}.
 * Async handlers that insert one row into PostgreSQL behind the barrier reach {ratio_barrier_vs_plain} of the \
 throughput of a plain transaction.
 """
@@ -51,18 +55,41 @@ sagas/s.
 and leave {ratio_100k_waiting} of the throughput.
 * After SIGKILL, a new process starts and finishes 1,000 sagas in {recovery_s_1k} s, or 10,000 in {recovery_s_10k} s.
 """
+COST = """`make bench-cost` ({machine}) counts the work of one saga on SQLite, with 16 in flight:
+
+| Saga | Coordinator bytecodes | Participants' bytecodes | Client bytecodes | SQL statements | gRPC messages |
+|-|-:|-:|-:|-:|-:|
+| Declared | {declared_coordinator_bytecodes} | {declared_participant_bytecodes} | {declared_client_bytecodes} \
+| {declared_statements} | {declared_messages} |
+| Client-driven | {client_driven_coordinator_bytecodes} | {client_driven_participant_bytecodes} \
+| {client_driven_client_bytecodes} | {client_driven_statements} | {client_driven_messages} |
+| Embedded, all in one process | {embedded_application_bytecodes} | | | {embedded_statements} | {embedded_messages} |
+"""
+NOISE = 0.03
+"""Paired rounds do not resolve a smaller share of the throughput."""
 
 
 def parse(output: str) -> dict[str, str]:
-    return defaultdict(lambda: "(missing)", (line.split("=", 1) for line in output.splitlines()))
+    return defaultdict(lambda: MISSING, (line.split("=", 1) for line in output.splitlines()))
 
 
-def render(page: str, bench: dict[str, str], peers: dict[str, str], growth: dict[str, str]) -> str:
+def share(figure: str) -> str:
+    """Describe a share of the throughput."""
+    if figure == MISSING:
+        return figure
+    return "below measurement noise" if float(figure) < NOISE else f"{float(figure):.0%} of the throughput"
+
+
+def render(
+    page: str, bench: dict[str, str], peers: dict[str, str], growth: dict[str, str], cost: dict[str, str]
+) -> str:
     """Replace the page's results."""
     table = PEERS + "".join(
         f"| {label} | {{{key}_per_s_64}} | {{{key}_p50_ms_1}} |\n" for key, label in SYSTEMS.items()
     )
-    results = "\n".join((table.format_map(peers), BENCH.format_map(bench), GROWTH.format_map(growth)))
+    bench = bench | {"telemetry_cost": share(bench["telemetry_cost"])}
+    sections = ((table, peers), (BENCH, bench), (GROWTH, growth), (COST, cost))
+    results = "\n".join(template.format_map(figures) for template, figures in sections)
     return re.sub(r"(?s)(?<=## Results\n\n).*?(?=\n## )", lambda _: results, page, count=1)
 
 
@@ -88,9 +115,9 @@ def main() -> None:
     files = [scratch() / f"{name}.txt" for name in BENCHMARKS]
     if missing := [file.stem for file in files if not file.exists()]:
         sys.exit(f"no saved results: run `make {' '.join(missing)}` first")
-    bench, peers, growth = (parse(file.read_text()) for file in files)
+    bench, peers, growth, cost = (parse(file.read_text()) for file in files)
     plot(growth, PAGE.with_suffix(".svg"))
-    PAGE.write_text(render(PAGE.read_text(), bench, peers, growth))
+    PAGE.write_text(render(PAGE.read_text(), bench, peers, growth, cost))
     print(f"bench-report: wrote {PAGE.name} and its plot")
 
 

@@ -16,6 +16,7 @@ async def test_bench_measures_sagas_against_bare_calls():
     for variant in ("unary", "cpu_unary", "stream", "compensated", "client_driven"):
         assert figures[f"ratio_{variant}_vs_bare_16"] > MAGNITUDE
     assert figures["ratio_postgres_vs_bare_16"] == "missing"
+    assert MAGNITUDE < figures["latency_stream_vs_unary_quiet"] < 1 / MAGNITUDE
 
 
 @pytest.mark.exhaustive
@@ -38,9 +39,18 @@ def test_missing_peer_is_reported_as_missing():
     figures = bench_peers.report(rounds, rounds, 64)
     assert (figures["ratio_vs_dbos"], figures["ratio_vs_restate"]) == (3, "missing")
     assert figures["ratio_client_driven_vs_dbos"] == 2
+    assert figures["latency_client_driven_vs_dbos"] == pytest.approx(2 / 3)
     saved = report.parse("".join(f"{key}={value}\n" for key, value in figures.items()))
-    page = report.render(report.PAGE.read_text(), saved, saved, saved)
+    page = report.render(report.PAGE.read_text(), saved, saved, saved, saved)
     assert "| amends, PostgreSQL, call streams | 6 | 1 |" in page
     assert "| amends, PostgreSQL, client-driven, call streams | 4 | 2 |" in page
     assert "| Restate (missing), unary calls | (missing) | (missing) |" in page
-    assert report.render(page, saved, saved, saved) == page
+    assert report.render(page, saved, saved, saved, saved) == page
+
+
+@pytest.mark.parametrize(
+    ("figure", "text"),
+    [("-0.01", "below measurement noise"), ("0.00", "below measurement noise"), ("0.07", "7% of the throughput")],
+)
+def test_share_within_noise_is_not_reported_as_a_figure(figure, text):
+    assert report.share(figure) == text

@@ -1,0 +1,28 @@
+"""The counter of `make bench-cost`, and its comparison with the recorded counts. CI runs the benchmark itself."""
+
+import pytest
+
+from benchmarks import bench_cost
+
+
+@pytest.mark.parametrize(
+    ("file", "layer"),
+    [
+        ("/src/coordinator/amends_coordinator/core/index/steps.py", "core"),
+        ("/src/coordinator/amends_coordinator/sizes.py", "sizes"),
+        ("/src/amends/sdk/amends/_shared/batching.py", "sdk_shared"),
+        ("/src/amends/benchmarks/load.py", "benchmark"),
+        ("/src/amends/.venv/lib/python3.11/site-packages/sqlalchemy/pool/base.py", "libraries"),
+    ],
+)
+def test_file_belongs_to_its_package(file, layer):
+    assert bench_cost.layer_of(file) == layer
+
+
+def test_only_a_count_above_its_margin_is_an_excess():
+    recorded = {"a_bytecodes": 1_000, "b_bytecodes": 1_000, "a_statements": 2, "b_statements": 2, "not_run": 1}
+    figures = {"a_bytecodes": 1_050, "b_bytecodes": 1_200, "a_statements": 2.5, "b_statements": 4}
+    assert bench_cost.excesses(figures, recorded) == [
+        "b_bytecodes is 1200, and 1000 is recorded",
+        "b_statements is 4, and 2 is recorded",
+    ]
