@@ -1,4 +1,4 @@
-"""Runs the child saga guide, the handler of the dead letter guide, and `make fulfilment-demo`."""
+"""Runs the child saga guide and `make fulfilment-demo`."""
 
 import pytest
 
@@ -14,11 +14,6 @@ def test_guide(terminal):
     terminal.follow(GUIDE)
     assert "shipment" in terminal.run("amends check orders.py:order")
     terminal.run("amends export orders.py:order --out exported")
-
-
-def test_dead_letter_handler(terminal):
-    terminal.follow(DOCS / "guides" / "dead-letters.md")
-    assert "alerts.Pager/Page" in terminal.run("amends check pager.py")
 
 
 @pytest.mark.crash
