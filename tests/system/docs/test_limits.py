@@ -99,8 +99,9 @@ def test_large_reads_have_the_limits_of_the_code():
 
 
 def test_large_messages_have_the_limits_of_the_code():
-    section = PAGE.partition("## Many large messages at once")[2]
-    assert numbers(section.strip().partition("\n\n")[0]) == [
+    page = (DOCS / "internals" / "architecture.md").read_text("utf-8")
+    section = page.partition("## Many large messages at once\n")[2]
+    assert numbers(re.search(r"(^\|.*\n)+", section, re.MULTILINE)[0]) == [
         message_budget.SMALL_BYTES,
         message_budget.REQUEST_CAPACITY_BYTES,
         message_budget.LONGEST_STORE_S,
