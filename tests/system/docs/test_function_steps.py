@@ -1,4 +1,4 @@
-"""Runs the function steps guide against a local HTTP API that honours `Idempotency-Key`."""
+"""Runs the guides on function steps, HTTP steps and the barrier."""
 
 import json
 import shutil
@@ -11,7 +11,7 @@ from tests.support.docs.pages import CHECKOUT, DOCS
 
 pytestmark = pytest.mark.slow
 
-GUIDE = DOCS / "guides" / "function-steps.md"
+GUIDES = DOCS / "guides"
 GRPCURL = shutil.which("grpcurl") or shutil.which(CHECKOUT / ".tools/bin/grpcurl")
 CLIENT = """
 import asyncio
@@ -33,30 +33,73 @@ asyncio.run(main())
 """
 
 USE_THE_METHODS = """
-from sqlalchemy import create_engine, text
-from sqlalchemy.orm import sessionmaker
-from amends import barrier
+from sqlalchemy import text
 from amends.testing import Rehearsal, run
-from stock import Item, Stock, order
-
-engine = create_engine("sqlite:///stock.db")
-barrier.TABLES.create_all(engine)
-with engine.begin() as connection:
-    connection.execute(text("CREATE TABLE stock AS SELECT 'tea' AS sku, 5 AS free"))
+from inventory import Item, create_tables, sessions
+from warehouse import Warehouse, delivery
 
 def show():
-    with engine.connect() as connection:
-        print(connection.scalar(text("SELECT free FROM stock")))
+    with sessions() as session:
+        print(session.scalar(text("SELECT free FROM stock WHERE sku = 'tea'")))
 
 async def main():
-    async with Rehearsal({"stock": [Stock(sessionmaker(engine))]}) as rehearsal:
-        await rehearsal.run(order, Item("tea"))
+    create_tables()
+    async with Rehearsal({"warehouse": [Warehouse(sessions)]}) as rehearsal:
+        await rehearsal.run(delivery, Item("tea"))
         show()
         async with rehearsal.client.open() as saga:
-            await saga.call("take", Stock.take(Item("tea")))
+            await saga.call("restock", Warehouse.restock(Item("tea")))
             show()
             await saga.abort()
         show()
+
+run(main)
+"""
+
+PROVIDER = """
+from types import SimpleNamespace
+
+cards = {}
+
+async def issue(points, idempotency_key):
+    cards[idempotency_key] = SimpleNamespace(declined=points == 13, code=f"gift-{points}")
+    if points in (5, 7):
+        if points == 7:
+            del cards[idempotency_key]
+        raise TimeoutError
+    return cards[idempotency_key]
+
+async def void(idempotency_key):
+    print("void")
+
+async def find(idempotency_key):
+    return cards.get(idempotency_key)
+"""
+
+USE_THE_BARRIER = """
+import logging
+from sqlalchemy import text
+from amends import Compensated, Saga
+from amends.testing import Rehearsal, run
+from gift_shop import gifts, issue
+from loyalty import Spend, create_tables, engine, loyalty, spend
+
+redeem = Saga("redeem", input=Spend)
+redeem.step("spend", spend(redeem.input))
+redeem.step("issue", issue(redeem.input), at_most_once=True)
+
+async def main():
+    logging.disable()
+    await create_tables()
+    async with engine.begin() as connection:
+        await connection.execute(text("INSERT INTO account VALUES ('ann', 50)"))
+    async with Rehearsal({"shop": [loyalty, gifts]}) as rehearsal:
+        for points in (10, 99, 13, 5, 7):
+            end = await rehearsal.run(redeem, Spend("ann", points))
+            async with engine.connect() as connection:
+                left = await connection.scalar(text("SELECT points FROM account"))
+            print(end.reason if isinstance(end, Compensated) else "ok", left)
+    await engine.dispose()
 
 run(main)
 """
@@ -106,30 +149,37 @@ def bookings(terminal):
     Thread(target=api.serve_forever, args=(0.01,)).start()
     terminal.callback(api.shutdown)
     terminal.environment["no_proxy"] = "127.0.0.1,localhost"
-    terminal.copy(GUIDE)
+    terminal.copy(GUIDES / "http.md")
     terminal.serve("amends dev")
     terminal.serve("python hotels.py")
     return api.bookings
 
 
 def test_http_step_books_once_and_cancels_known_and_unknown_bookings(terminal, bookings):
-    terminal.follow(GUIDE)
-    terminal.run("python seats.py")
+    terminal.follow(GUIDES / "http.md")
     terminal.write("client.py", CLIENT)
     reasons = ["SOLD_OUT", "SOLD_OUT", "BAD_REQUEST", "SOLD_OUT"]
     assert terminal.run("python client.py").splitlines() == ["Booking(booking_id='Rome')", *reasons, "Compensated"]
     assert bookings == ["Oslo", "Rome"]
 
 
-def test_method_steps_take_and_put_back_stock(terminal):
-    terminal.copy(GUIDE)
+def test_shop_serves_a_burst_without_inference(terminal, no_inference):
+    terminal.follow(GUIDES / "function-steps.md")
+    no_inference.check("burst.py")
+
+
+def test_method_steps_restock_and_take_back(terminal):
+    terminal.copy(GUIDES / "function-steps.md")
     terminal.write("use.py", USE_THE_METHODS)
-    assert terminal.run("python use.py").splitlines() == ["4", "3", "4"]
+    assert terminal.run("python use.py").splitlines() == ["41", "42", "41"]
 
 
-def test_http_guide(terminal):
-    terminal.copy(DOCS / "guides" / "http.md")
-    terminal.follow(DOCS / "guides" / "http.md")
+def test_barrier_steps_undo_a_refused_effect_and_look_up_an_unanswered_one(terminal):
+    terminal.copy(GUIDES / "barrier.md")
+    terminal.write("provider.py", PROVIDER)
+    terminal.write("use.py", USE_THE_BARRIER)
+    ends = ["ok 40", "TOO_FEW_POINTS 40", "DECLINED 40", "ok 35", "void", "OUTCOME_UNKNOWN 35"]
+    assert terminal.run("python use.py").splitlines() == ends
 
 
 @pytest.mark.grpcurl
