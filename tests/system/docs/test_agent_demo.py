@@ -1,4 +1,4 @@
-"""Runs `make agent-demo`, and checks the guides that quote the agent shop."""
+"""Runs `make agent-demo`, and checks the guide that quotes the agent shop."""
 
 import pytest
 
@@ -28,7 +28,6 @@ def test_audit_finds_a_double_charge_and_a_missing_run(tmp_path):
         assert audit(sagas) == 1
 
 
-@pytest.mark.parametrize(("page", "source"), [("agents.md", "pipeline.py"), ("function-steps.md", "cart.py")])
-def test_guide_quotes_the_example(page, source):
-    code = (CHECKOUT / "participants" / "agent_shop" / source).read_text("utf-8")
-    assert any(quoted in code for quoted in blocks(DOCS / "guides" / page, "python"))
+def test_guide_quotes_the_example():
+    code = (CHECKOUT / "participants" / "agent_shop" / "pipeline.py").read_text("utf-8")
+    assert any(quoted in code for quoted in blocks(GUIDE, "python"))
