@@ -12,6 +12,7 @@ import os
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from amends._client.loop_thread import EMBEDDED_NODES
@@ -243,8 +244,11 @@ def _running() -> list[Node]:
 
 def _require_extra() -> None:
     try:
-        for module in ("amends_coordinator.bootstrap", "alembic", "psycopg", "sqlalchemy"):
+        for module in ("amends_coordinator.bootstrap", "sqlalchemy"):
             import_module(module)
+        for module in ("alembic", "psycopg"):  # slow to import, and needed only for a migration or for PostgreSQL
+            if find_spec(module) is None:
+                import_module(module)  # raises the usual error
     except ImportError as error:
         advice = 'In a checkout, run: pip install ".[coordinator]"'
         raise EmbeddedError(f"embedded mode needs the coordinator extra ({error}). {advice}") from error
