@@ -1,4 +1,4 @@
-"""Sends one attempt over a channel and converts whatever comes back into an `AttemptResult`."""
+"""Sends one attempt and converts whatever comes back into an `AttemptResult`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 from amends._shared import headers
 from amends._shared.batching import StreamEndedError
-from amends_coordinator.calls.call_stream import CallStreams, unary_call
 from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome
@@ -27,12 +26,12 @@ from amends_coordinator.definitions.bindings.rejections import error_info
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from amends_coordinator.ports.participants import CallRequest
+    from amends_coordinator.ports.participants import CallRequest, Transport
 
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_RETRY_DELAY_US = 3_600_000_000
 EPOCH = datetime.fromtimestamp(0, UTC)
-
+SUCCEEDED = Outcome.SUCCEEDED
 
 CONDITIONAL_REFUSED = (
     "the action may have been declined, and the participant did not accept a conditional compensation: upgrade the "
@@ -51,42 +50,35 @@ TRANSPORT_ERROR = re.compile(r"http2 header with status|unexpected HTTP status c
 `grpc-status`. The second phrase is grpc-go's, which a proxy written in Go relays."""
 
 
-async def send(  # noqa: PLR0913 - keyword-only options
-    channel: grpc.aio.Channel,
+async def send(
+    transport: Transport,
     request: CallRequest,
     *,
     timeout_s: float,
     ledger_name: str,
     limit_bytes: int,
     secret: Sequence[tuple[str, str]] = (),
-    streams: CallStreams | None = None,
-    instance_id: str = "",
     instances: tuple[str, ...] = (),
 ) -> AttemptResult:
     """Make one attempt. Raises nothing except the cancellation of the calling task.
 
     Args:
-        channel: the channel to the participant.
+        transport: makes the call.
         request: the attempt.
         timeout_s: seconds until the deadline.
         ledger_name: the scope of idempotency keys.
         limit_bytes: the maximum response size.
         secret: extra headers for this participant. Their values are redacted from errors.
-        streams: the channel's call streams. Without them the call is unary.
-        instance_id: the instance to negotiate a stream with.
         instances: short ids of the registered instances that may receive the call.
     """
     if request.barrier.row_instances:
         request = request._replace(
             barrier=request.barrier._replace(row_in_doubt=request.barrier.doubts_row_at(instances))
         )
-    path, metadata = f"/{request.method}", _metadata(request, ledger_name, secret)
+    metadata = _metadata(request, ledger_name, secret)
     started_s = asyncio.get_running_loop().time()
     try:
-        if streams is None:
-            response, trailers = await unary_call(channel, path, request.request, metadata, timeout_s)
-        else:
-            response, trailers = await streams.call(instance_id, path, request.request, metadata, timeout_s)
+        response, trailers = await transport(f"/{request.method}", request.request, metadata, timeout_s)
     except grpc.aio.AioRpcError as error:
         # A participant may relay the same status from a downstream call, so the elapsed time is checked too.
         expired = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in (error.details() or "")
@@ -142,7 +134,8 @@ def _format_second(second: int) -> str:
 def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Build the request metadata. The patterns for ids, names and keys guarantee ASCII values."""
     second, micros = divmod(request.step_time, 1_000_000)
-    if request.barrier.replay_after:
+    barrier = request.barrier
+    if barrier.replay_after:
         request = _as_action(request)
     pairs: list[tuple[str, str]] = [
         (headers.KEY, request.key),
@@ -151,7 +144,7 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
         (headers.LEDGER, ledger_name),
         (headers.STEP, request.step),
         (headers.KIND, request.kind.lower()),
-        (headers.DIRECTION, headers.CONDITIONAL if request.barrier.conditional else request.direction.lower()),
+        (headers.DIRECTION, headers.CONDITIONAL if barrier.conditional else request.direction.lower()),
         (headers.ATTEMPT, str(request.attempt)),
         (headers.STEP_TIME, f"{_format_second(second)}.{micros:06d}Z"),
     ]
@@ -160,13 +153,20 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
         pairs.append((headers.ACTION_KEY_UUID, key_uuid(ledger_name, request.action_key)))
     if request.action_participant is not None:
         pairs += _target_headers(request)
-    if request.barrier is not NO_TERMS:
-        pairs += _barrier_headers(request.barrier)
-    if request.metadata:  # A starter must not override a header that is configured for the participant.
-        configured = dict(extra)
-        pairs += [pair for pair in request.metadata if pair[0] not in configured]
-    if not (extra or request.baggage or request.tracestate):
-        return [*pairs, ("traceparent", request.traceparent)] if request.traceparent else pairs
+    if barrier is not NO_TERMS:
+        pairs += _barrier_headers(barrier)
+    if extra or request.baggage or request.tracestate:
+        return pairs + _merged_headers(request, extra)
+    pairs += request.metadata
+    if request.traceparent:
+        pairs.append(("traceparent", request.traceparent))
+    return pairs
+
+
+def _merged_headers(request: CallRequest, extra: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Combine the saga's metadata and trace context with the headers that are configured for the participant."""
+    configured = dict(extra)  # A starter must not override them.
+    pairs = [pair for pair in request.metadata if pair[0] not in configured]
     pairs += [pair for pair in extra if pair[0] != "baggage"]
     # Many servers read only one baggage header, so a configured one is merged with the saga's.
     baggage = ",".join(value for key, value in (("baggage", request.baggage), *extra) if key == "baggage" and value)
@@ -212,8 +212,10 @@ def _ok_answer(
         return _unknown("OK", "the status was OK, but the response is missing")
     if len(response) > limit_bytes:
         return _unknown("OK", f"the response has {len(response)} bytes, the limit is {limit_bytes}")
-    if classify("OK", {}, parses=request.parses(response)) is not Outcome.SUCCEEDED:
+    if not request.parses(response):
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
+    if not (trailers or request.barrier.row_in_doubt):
+        return AttemptResult(outcome=SUCCEEDED, status_code="OK", response=response, instances=instances)
     abort_reason, by_key = None, _by_key(trailers)
     if (raw := by_key.get(headers.ABORT)) is not None:
         data = raw if isinstance(raw, bytes) else raw.encode()
@@ -222,7 +224,7 @@ def _ok_answer(
     # A static participant is usually a plain gRPC server, so the missing trailer says nothing about it.
     is_withheld = request.barrier.row_in_doubt and bool(instances) and headers.ROW_CHECKED not in by_key
     return AttemptResult(
-        outcome=Outcome.SUCCEEDED,
+        outcome=SUCCEEDED,
         status_code="OK",
         response=response,
         abort_reason=abort_reason,

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 
@@ -46,23 +45,30 @@ class Ramp:
     """Lets the calls in flight on one connection grow by `RAMP_CALLS` per round trip. It limits no steady load.
 
     A gRPC server accepts calls in order, so any reply to `ping` shows that it has accepted the earlier calls.
+
+    Attributes:
+        free_calls: With fewer calls in flight, `allows_more_than` is true, so a caller need not ask.
     """
 
     def __init__(self, ping: Callable[[], Coroutine[None, None, object]]) -> None:
         self._ping = ping
         self._ceiling, self._until_s = 0, -math.inf
-        self._starved_until_s = -math.inf
+        self._starved_until_s, self.free_calls = -math.inf, FREE_CALLS
         self.pinging: asyncio.Task[None] | None = None
 
     def turned_away(self, round_trip_s: float) -> None:
         """Record the duration of a call that was turned away. No handler ran, so it measures the same as a ping."""
         if round_trip_s >= SLOW_PING_S:
-            self._starved_until_s = asyncio.get_running_loop().time() + STARVED_MEMORY_S
+            self._note_starvation()
+
+    def _note_starvation(self) -> None:
+        self._starved_until_s, self.free_calls = asyncio.get_running_loop().time() + STARVED_MEMORY_S, STARVED_CALLS
 
     def allows_more_than(self, call_count: int, on_growth: Callable[[], None]) -> bool:
         now_s = asyncio.get_running_loop().time()
-        free, growth = (STARVED_CALLS, STARVED_CALLS) if now_s < self._starved_until_s else (FREE_CALLS, RAMP_CALLS)
-        if call_count < free:
+        is_starved = now_s < self._starved_until_s
+        self.free_calls, growth = (STARVED_CALLS, STARVED_CALLS) if is_starved else (FREE_CALLS, RAMP_CALLS)
+        if call_count < self.free_calls:
             return True
         if now_s > self._until_s:
             self._ceiling, self._until_s = min(self._ceiling, call_count + growth), now_s + RAMP_MEMORY_S
@@ -80,7 +86,7 @@ class Ramp:
         round_trip_s = now() - sent_s
         self._ceiling = ceiling if round_trip_s < SLOW_PING_S else self._ceiling // 2
         if round_trip_s >= STARVED_PING_S:
-            self._starved_until_s = now() + STARVED_MEMORY_S
+            self._note_starvation()
         self.pinging = None
         on_growth()
 
@@ -100,13 +106,13 @@ class Backpressure:
     """The calls in flight and the full limits at each address. Use it on one event loop."""
 
     def __init__(self) -> None:
-        self._in_flight: Counter[tuple[str, str]] = Counter()
+        self._in_flight: dict[tuple[str, str], int] = {}
         self._windows: dict[str, dict[str, Window]] = {}
 
     def count(self, address: str, method: str, change: int) -> None:
-        self._in_flight[address, method] += change
-        if not self._in_flight[address, method]:
-            del self._in_flight[address, method]
+        key = address, method
+        if count := self._in_flight.pop(key, 0) + change:
+            self._in_flight[key] = count
 
     def turned_away(self, address: str, method: str, reply: AttemptResult, round_trip_s: float) -> float:
         """Record the reply to a call that is still counted. Return the seconds until the next probe."""
@@ -124,9 +130,9 @@ class Backpressure:
         return next((each.reply for each in self._windows.get(address, {}).values() if method in each.methods), None)
 
     def has_room(self, address: str, method: str) -> bool:
-        if (windows := self._windows.get(address)) is None:
+        if address not in self._windows:
             return True
-        now_s = asyncio.get_running_loop().time()
+        windows, now_s = self._windows[address], asyncio.get_running_loop().time()
         for limit, window in tuple(windows.items()):
             doublings = int((now_s - window.probe_s) // window.doubling_s)
             if doublings > MAX_DOUBLINGS:
@@ -140,4 +146,4 @@ class Backpressure:
         return True
 
     def _load(self, address: str, window: Window) -> int:
-        return sum(self._in_flight[address, method] for method in window.methods)
+        return sum(self._in_flight.get((address, method), 0) for method in window.methods)

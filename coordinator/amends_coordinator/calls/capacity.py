@@ -10,16 +10,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 from bisect import bisect_left, insort
+from collections import defaultdict
 from dataclasses import dataclass, field
+from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from amends_coordinator.calls.backpressure import Backpressure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from amends_coordinator.calls.backpressure import Ramp
     from amends_coordinator.calls.channels import Connection
+    from amends_coordinator.calls.routes import Route
     from amends_coordinator.ports.ledger import InstanceRow
 
 TIMER_SLACK_S = 0.001
@@ -27,12 +31,8 @@ TIMER_SLACK_S = 0.001
 POLL_INTERVAL_S = 0.25
 _RANK = attrgetter("rank")
 
-
-class Slot(NamedTuple):
-    """A reservation for one call at one instance."""
-
-    instance: InstanceRow
-    connection: Connection
+Slot: TypeAlias = "tuple[Route, Connection]"
+"""A reservation for one call at one instance."""
 
 
 class WithdrawnError(Exception):
@@ -78,13 +78,17 @@ class Queue:
 
 
 class Capacity:
-    """Counts calls per instance and queues them per participant. Use it on one event loop."""
+    """Counts calls per instance and queues them per participant. Use it on one event loop.
+
+    Attributes:
+        queues: The participants for which calls are queued. A new call must queue behind them.
+    """
 
     def __init__(self) -> None:
-        self._in_flight: dict[tuple[str, str], int] = {}
-        self._queues: dict[str, Queue] = {}
+        # By participant and address. A restarted process has a new id at its address while the old lease is valid.
+        self._in_flight: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        self.queues: dict[str, Queue] = {}
         self._waiting: dict[str, Waiter] = {}
-        self._called: set[str] = set()
         self._arrivals = itertools.count()
         self.backpressure = Backpressure()
 
@@ -93,44 +97,45 @@ class Capacity:
         return not instance.capacity or self.in_flight(instance) < instance.capacity
 
     def in_flight(self, instance: InstanceRow) -> int:
-        return self._in_flight.get(_key(instance), 0)
+        return self._in_flight.get(instance.participant, {}).get(instance.address, 0)
 
-    def acquire(self, instance: InstanceRow, method: str) -> None:
-        """Count a call until `release`. Unlimited instances are counted too, since they may declare a limit later."""
-        key = _key(instance)
-        self._in_flight[key] = self._in_flight.get(key, 0) + 1
-        self.backpressure.count(instance.address, method, 1)
-        self._called.add(instance.participant)
+    def acquire(self, instance: InstanceRow, method: str, ramp: Ramp | None = None) -> bool:
+        """Count a call until `release`. Return False, and count nothing, if the ramp holds the call back.
+
+        Unlimited instances are counted too, since they may declare a limit later.
+        """
+        counts, address = self._in_flight[instance.participant], instance.address
+        count = counts.get(address, 0)
+        if (
+            ramp
+            and count >= ramp.free_calls
+            and not ramp.allows_more_than(count, partial(self._serve, instance.participant))
+        ):
+            return False
+        counts[address] = count + 1
+        self.backpressure.count(address, method, 1)
+        return True
 
     def release(self, instance: InstanceRow, method: str) -> None:
         """Free a slot and pass it straight to the first queued call, so that no new call overtakes it."""
-        key = _key(instance)
-        left = self._in_flight[key] - 1
-        if left:
-            self._in_flight[key] = left
+        counts, address = self._in_flight[instance.participant], instance.address
+        if left := counts[address] - 1:
+            counts[address] = left
         else:
-            del self._in_flight[key]
-        self.backpressure.count(instance.address, method, -1)
-        self._serve(instance.participant)
+            del counts[address]
+        self.backpressure.count(address, method, -1)
+        if self.queues:
+            self._serve(instance.participant)
 
     def probe_later(self, participant: str, pause_s: float) -> None:
         """Serve a participant's queue when a pause of `backpressure` ends."""
         asyncio.get_running_loop().call_later(pause_s + TIMER_SLACK_S, self._serve, participant)
 
-    def ramp_allows(self, instance: InstanceRow, connection: Connection) -> bool:
-        return connection.ramp.allows_more_than(self.in_flight(instance), lambda: self._serve(instance.participant))
-
     def loads(self) -> list[tuple[str, int, int]]:
         """Return (participant, calls in flight, calls queued) for every participant called so far. Thread-safe."""
-        in_flight = dict.fromkeys(list(self._called), 0)
-        for (name, _), count in list(self._in_flight.items()):
-            in_flight[name] = in_flight.get(name, 0) + count
-        waiting = {name: queue.call_count for name, queue in list(self._queues.items())}
+        in_flight = {name: sum(counts.values()) for name, counts in self._in_flight.copy().items()}
+        waiting = {name: queue.call_count for name, queue in list(self.queues.items())}
         return [(name, count, waiting.get(name, 0)) for name, count in sorted(in_flight.items())]
-
-    def has_queue(self, participant: str) -> bool:
-        """Return whether calls are queued for the participant. A new call must queue behind them."""
-        return participant in self._queues
 
     async def wait(
         self,
@@ -158,14 +163,15 @@ class Capacity:
         waiting = self._waiting[key] = Waiter(
             find, asyncio.get_running_loop().create_future(), (since, next(self._arrivals))
         )
-        queue = self._queues.setdefault(participant, Queue())
+        queue = self.queues.setdefault(participant, Queue())
         insort(queue.lines.setdefault(line, []), waiting, key=_RANK)
         self._serve(participant)
         try:
             await asyncio.wait((waiting.slot,), timeout=timeout_s)
         except asyncio.CancelledError:
             if waiting.slot.done() and waiting.slot.exception() is None:
-                self.release(waiting.slot.result().instance, line.method)
+                route, _ = waiting.slot.result()
+                self.release(route.instance, line.method)
             raise
         else:
             return waiting.slot.result() if waiting.slot.done() else None
@@ -183,7 +189,7 @@ class Capacity:
 
     def _serve(self, participant: str) -> None:
         """Assign free slots in queue order, and schedule a poll if calls remain."""
-        if (queue := self._queues.get(participant)) is None:
+        if (queue := self.queues.get(participant)) is None:
             return
         full: set[Line] = set()
         while lines := [line for line in queue.lines if line not in full]:
@@ -203,9 +209,9 @@ class Capacity:
         self._serve(participant)
 
     def _drop_if_empty(self, participant: str, queue: Queue) -> None:
-        if queue.lines or self._queues.get(participant) is not queue:
+        if queue.lines or self.queues.get(participant) is not queue:
             return
-        del self._queues[participant]
+        del self.queues[participant]
         if queue.poll is not None:
             queue.poll.cancel()
 
@@ -218,8 +224,3 @@ def _offer_slot(waiter: Waiter) -> bool:
     except Exception as error:  # noqa: BLE001 - must not fail the finished call that released the slot
         waiter.slot.set_exception(error)
     return waiter.slot.done()
-
-
-def _key(instance: InstanceRow) -> tuple[str, str]:
-    # Not the instance id: a restarted process has a new id at the same address while the old lease is still valid.
-    return instance.participant, instance.address

@@ -35,6 +35,7 @@ FRAMING_BYTES = 64 << 10
 DIAGNOSIS_TTL_S = 1.0
 PING_TIMEOUT_S = 2.0
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
+READY = grpc.ChannelConnectivity.READY
 
 TRAILERS_LIMIT_BYTES = 1 << 20
 """Above its default of 8 KiB gRPC drops replies at random, which would turn a long rejection into an unknown outcome.
@@ -46,11 +47,11 @@ class Connection:
     """A channel and the extra headers for its calls. The headers may contain a token. `call_count` is in flight."""
 
     channel: grpc.aio.Channel
+    streams: CallStreams
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     call_count: int = 0
     ramp: Ramp = field(init=False)
     reply_count: int = 0
-    _streams: CallStreams | None = None
     _connect_error: str = ""
     _diagnosed_s: float = -math.inf
 
@@ -77,18 +78,11 @@ class Connection:
             self._connect_error, self._diagnosed_s = await self._check_health(DIAGNOSIS_TTL_S), time.monotonic()
         return self._connect_error
 
-    def streams(self, payload_limit_bytes: int) -> CallStreams:
-        """Return the channel's call streams."""
-        if self._streams is None:
-            self._streams = CallStreams(self.channel, receive_limit_bytes=payload_limit_bytes + FRAMING_BYTES)
-        return self._streams
-
     async def close(self) -> None:
         """Close the channel and cancel its calls."""
         if self.ramp.pinging is not None:
             self.ramp.pinging.cancel()
-        if self._streams is not None:
-            await self._streams.close()
+        await self.streams.close()
         await self.channel.close()
 
 
@@ -156,10 +150,7 @@ class Channels:
     def ready_to(self, instance: InstanceRow) -> Connection | None:
         """Return the connection to an instance if it is ready. An idle one starts connecting."""
         connection = self._connection(instance)
-        if connection is None:
-            return None
-        is_ready = connection.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
-        return connection if is_ready else None
+        return connection if connection and connection.channel.get_state(try_to_connect=True) is READY else None
 
     async def ready(self, instances: Sequence[InstanceRow]) -> Connection | None:
         """Return the first connection that becomes ready within `connect_gate_s`, or None."""
@@ -200,31 +191,29 @@ class Channels:
                 return None
         tls = None if self._tls is None else self._tls.get()
         key = instance.address if tls is None else (instance.address, tls)
-        connection = self._connections.get(key)
-        if connection is None:
-            options = channel_options(instance.address, self._limit_bytes)
-            if tls is None:
-                channel = grpc.aio.insecure_channel(instance.address, options=options)
-            else:
-                channel = grpc.aio.secure_channel(instance.address, tls.for_channel(), options=options)
-            connection = self._connections[key] = Connection(channel)
-            self._close_oldest()
-        else:
+        if key in self._connections:
             self._connections.move_to_end(key)
-        return connection
+            return self._connections[key]
+        options = channel_options(instance.address, self._limit_bytes)
+        if tls is None:
+            return self._add(key, grpc.aio.insecure_channel(instance.address, options=options))
+        return self._add(key, grpc.aio.secure_channel(instance.address, tls.for_channel(), options=options))
 
     def _to_static(self, config: StaticConnection) -> Connection:
         found: Credentials = read_credentials(config, self._secrets)
         key = (config, found.files)
         connection = self._connections.get(key)
         if connection is None:
-            options = channel_options(config.target, self._limit_bytes)
-            connection = Connection(open_channel(config, found, options))
-            self._connections[key] = connection
-            self._close_oldest()
+            connection = self._add(key, open_channel(config, found, channel_options(config.target, self._limit_bytes)))
         else:
             self._connections.move_to_end(key)
         connection.metadata = found.metadata
+        return connection
+
+    def _add(self, key: Hashable, channel: grpc.aio.Channel) -> Connection:
+        streams = CallStreams(channel, receive_limit_bytes=self._limit_bytes + FRAMING_BYTES)
+        connection = self._connections[key] = Connection(channel, streams)
+        self._close_oldest()
         return connection
 
     def _close_oldest(self) -> None:

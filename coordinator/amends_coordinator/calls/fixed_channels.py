@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, send, timed_out
 from amends_coordinator.calls.backpressure import pause_after
+from amends_coordinator.calls.call_stream import unary_call
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.participants import FULL
@@ -93,7 +95,7 @@ class FixedChannels:
         if channel is None:
             return AttemptResult(outcome=Outcome.NOT_SENT, message=self._no_participant(request))
         return await send(
-            channel,
+            partial(unary_call, channel),
             request,
             timeout_s=request.timeout_us / 1e6,
             ledger_name=self._ledger_name,

@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
-from zlib import crc32
 
 from amends._shared import headers
-from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, send
-from amends_coordinator.calls.capacity import Capacity, Line, Slot, WithdrawnError
+from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, SUCCEEDED, send
+from amends_coordinator.calls.call_stream import unary_call
+from amends_coordinator.calls.capacity import Capacity, Line, WithdrawnError
 from amends_coordinator.calls.channels import Channels
+from amends_coordinator.calls.routes import Routes
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.budget import NO_ANSWER_CODES
-from amends_coordinator.core.model.answer import CHECKED_SUFFIX, AttemptResult
+from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.definitions.errors import listing
-from amends_coordinator.ports.participants import FULL, capable_instances
+from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from amends._shared.tls.files import TlsMaterial, WatchedFiles
+    from amends_coordinator.calls.capacity import Slot
+    from amends_coordinator.calls.routes import Route
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import InstanceRow
     from amends_coordinator.ports.participants import CallRequest, Directory
@@ -58,7 +61,7 @@ class GrpcParticipants:
         on_exception: Callable[[CallRequest, str], None] | None = None,
     ) -> None:
         self._call_streams, self._on_exception = call_streams, on_exception
-        self._directory = directory
+        self._directory, self._routes = directory, Routes(directory)
         self._clock = clock
         self._ledger_name = ledger_name
         self._limit_bytes = payload_limit_bytes
@@ -68,23 +71,26 @@ class GrpcParticipants:
             secrets=secrets or Secrets(""),
             tls=tls,
         )
-        self._round_robin: Counter[tuple[str, str]] = Counter()
         self._capacity = capacity or Capacity()
         self._may_queue: set[IdempotencyKey] = set()  # the calls under way that were not withdrawn
 
     async def call(self, request: CallRequest) -> AttemptResult:
         """See `ports.participants.Participants.call`."""
-        service = request.method.partition("/")[0]
         if not request.participant:
-            return self._no_participant(service)
-        instances = self._instances(service, request)
-        if not instances:
-            return _not_served(service, request.participant)
+            return self._no_participant(_service(request))
+        if not (routes := self._routes.of(request)):
+            return _not_served(request)
         self._may_queue.add(request.key)
         try:
-            return await self._call_in_turn(request, service, instances)
+            slot = None if request.participant in self._capacity.queues else self._take_slot(routes, request.method)
+            if slot is None and (failure := await self._connect(request, routes)) is not None:
+                return failure
+            now = self._clock.now()
+            if slot is not None and not (answer := await self._send(request, slot, now)).full_limit:
+                return answer
+            return await self._call_in_turn(request, [route.instance for route in routes], now)
         except _ServiceRemovedError:
-            return _not_served(service, request.participant)
+            return _not_served(request)
         except WithdrawnError:
             return _not_sent(
                 "a rollback, a hold or a node shutdown began while the call waited for a slot", reason=FULL
@@ -92,27 +98,28 @@ class GrpcParticipants:
         finally:
             self._may_queue.discard(request.key)
 
+    async def _connect(self, request: CallRequest, routes: Sequence[Route]) -> AttemptResult | None:
+        """Wait until any instance is connected. Return the call's result if none is."""
+        instances = [route.instance for route in routes]
+        if (self._channels.ready_now(instances) or await self._channels.ready(instances)) is None:
+            return await self._not_reached(request, instances)
+        return None
+
     async def _call_in_turn(
-        self, request: CallRequest, service: str, instances: Sequence[InstanceRow]
+        self, request: CallRequest, instances: Sequence[InstanceRow], began_time: Instant
     ) -> AttemptResult:
-        """Send the attempt when it has a slot. It queues again if the instance turns it away."""
-        slot = None if self._capacity.has_queue(request.participant) else self._take_slot(instances, request.method)
-        if slot is None and (self._channels.ready_now(instances) or await self._channels.ready(instances)) is None:
-            return await self._not_reached(service, instances)
-        began_time = self._clock.now()
-        if slot is not None and not (answer := await self._send(request, slot, service, instances)).full_limit:
-            return answer
+        """Queue the attempt, and send it when it has a slot. It queues again if the instance turns it away."""
         while True:
-            slot = await self._wait_for_slot(request, service, self._clock.now() - began_time)
+            slot = await self._wait_for_slot(request, self._clock.now() - began_time)
             queued_us = max(0, self._clock.now() - began_time)
             if slot is not None:
-                answer = await self._send(_postponed(request, queued_us), slot, service, instances)
+                answer = await self._send(_postponed(request, queued_us), slot, self._clock.now())
                 if not answer.full_limit:
                     return replace(answer, queued_us=queued_us)
             if slot is None or not request.queue_time_left_us(queued_us, self._clock.now()):
                 break
         if self._channels.ready_now(instances) is None:
-            return await self._not_reached(service, instances)
+            return await self._not_reached(request, instances)
         return replace(self._full(request, instances), queued_us=queued_us)
 
     def _full(self, request: CallRequest, instances: Sequence[InstanceRow]) -> AttemptResult:
@@ -125,44 +132,44 @@ class GrpcParticipants:
         capacity = sum(instance.capacity for instance in instances)
         return _not_sent(f"{text} (capacity {capacity}); start more instances or raise the capacity", reason=FULL)
 
-    async def _send(
-        self, request: CallRequest, slot: Slot, service: str, instances: Sequence[InstanceRow]
-    ) -> AttemptResult:
+    async def _send(self, request: CallRequest, slot: Slot, now: Instant) -> AttemptResult:
         """Send the attempt and release its slot."""
-        slot.connection.call_count += 1
-        reply_count, sent_s = slot.connection.reply_count, self._clock.elapsed_s()
+        route, connection = slot
+        connection.call_count += 1
+        reply_count = connection.reply_count
         try:
-            timeout_us = min(request.timeout_us, request.deadline_time - self._clock.now())
+            timeout_us = min(request.timeout_us, request.deadline_time - now)
             if timeout_us < MIN_TIMEOUT_US:
                 return _not_sent("the deadline passed before the call could be sent")
-            may_stream = self._call_streams and _may_stream(request, slot.instance, instances)
-            receivers = self._receivers(service, slot.instance)
+            if route.may_stream and request.attempt == 1 and self._call_streams:  # a retry needs balancing
+                transport = partial(connection.streams.call, route.instance.instance_id)
+            else:
+                transport = partial(unary_call, connection.channel)
             answer = await send(
-                slot.connection.channel,
+                transport,
                 request,
                 timeout_s=timeout_us / 1e6,
                 ledger_name=self._ledger_name,
                 limit_bytes=self._limit_bytes,
-                secret=slot.connection.metadata,
-                streams=slot.connection.streams(self._limit_bytes) if may_stream else None,
-                instance_id=slot.instance.instance_id,
-                instances=_short_ids(receivers),
+                secret=connection.metadata,
+                instances=route.receivers,
             )
             if answer.full_limit:
-                address, round_trip_s = slot.instance.address, self._clock.elapsed_s() - sent_s
+                address, round_trip_s = route.instance.address, (self._clock.now() - now) / 1e6
                 pause_s = self._capacity.backpressure.turned_away(address, request.method, answer, round_trip_s)
-                slot.connection.ramp.turned_away(round_trip_s)
+                connection.ramp.turned_away(round_trip_s)
                 self._capacity.probe_later(request.participant, pause_s)
         finally:
-            slot.connection.call_count -= 1
-            self._capacity.release(slot.instance, request.method)
+            connection.call_count -= 1
+            self._capacity.release(route.instance, request.method)
         if answer.status_code not in NO_ANSWER_CODES:
-            slot.connection.reply_count += 1
-        elif answer.status_code == "DEADLINE_EXCEEDED" and slot.connection.reply_count > reply_count:
-            answer = replace(answer, others_answered=True)
+            connection.reply_count += 1
+        if answer.outcome is SUCCEEDED:
+            return replace(answer, row_withheld=False) if answer.row_withheld and route.checks_rows else answer
         if answer.exception and self._on_exception is not None:
             self._on_exception(request, answer.exception)
-        return _received_by(receivers, answer)
+        others_answered = answer.status_code == "DEADLINE_EXCEEDED" and connection.reply_count > reply_count
+        return replace(answer, instances=route.receivers, others_answered=others_answered)
 
     def withdraw(self, key: IdempotencyKey) -> None:
         """See `ports.participants.Participants.withdraw`."""
@@ -190,44 +197,25 @@ class GrpcParticipants:
             )
         return _not_sent(f"no participant announces {service}; start one (see `amends participant list`)")
 
-    def _instances(self, service: str, request: CallRequest) -> Sequence[InstanceRow]:
-        """Return the instances that can serve the call, in round-robin order or with those of the action first."""
-        participant = request.participant
-        found = self._directory.instances(service=service, participant=participant)
-        found = capable_instances(found, request.code_versions)
-        if len(found) < 2:
-            return found
-        if request.attempt == 1 and (preferred := request.barrier.row_instances):
-            return sorted(found, key=lambda each: _short_id(each) not in preferred)
-        turn = self._round_robin[service, participant] % len(found)
-        self._round_robin[service, participant] += 1
-        return (*found[turn:], *found[:turn])
-
-    def _receivers(self, service: str, instance: InstanceRow) -> Sequence[InstanceRow]:
-        """Return the processes at an instance's address: its replicas behind a load balancer, or its successor."""
-        if instance.connection is not None:
-            return ()
-        live = self._directory.instances(service=service, participant=instance.participant)
-        return [each for each in live if each.address == instance.address] or [instance]
-
-    async def _not_reached(self, service: str, instances: Sequence[InstanceRow]) -> AttemptResult:
+    async def _not_reached(self, request: CallRequest, instances: Sequence[InstanceRow]) -> AttemptResult:
         if error := self._channels.secret_error(instances):
             return _not_sent(error)
         where = ", ".join(instance.address for instance in instances)
         cause = await self._channels.tls_error(instances) or "is the process running?"
-        return _not_sent(f"no connection to {where} for {service}; {cause}")
+        return _not_sent(f"no connection to {where} for {_service(request)}; {cause}")
 
-    def _take_slot(self, instances: Sequence[InstanceRow], method: str) -> Slot | None:
+    def _take_slot(self, routes: Sequence[Route], method: str) -> Slot | None:
         """Take a slot at the first ready instance with free capacity, if any."""
-        for instance in instances:
-            if self._capacity.has_room(instance) and self._capacity.backpressure.has_room(instance.address, method):
+        capacity = self._capacity
+        for route in routes:
+            instance = route.instance
+            if capacity.has_room(instance) and capacity.backpressure.has_room(instance.address, method):
                 connection = self._channels.ready_to(instance)
-                if connection is not None and self._capacity.ramp_allows(instance, connection):
-                    self._capacity.acquire(instance, method)
-                    return Slot(instance, connection)
+                if connection is not None and capacity.acquire(instance, method, connection.ramp):
+                    return route, connection
         return None
 
-    async def _wait_for_slot(self, request: CallRequest, service: str, queued_us: int) -> Slot | None:
+    async def _wait_for_slot(self, request: CallRequest, queued_us: int) -> Slot | None:
         """Queue for a slot. Return None on timeout.
 
         Raises:
@@ -238,10 +226,9 @@ class GrpcParticipants:
             raise WithdrawnError
 
         def find() -> Slot | None:
-            instances = self._instances(service, request)
-            if not instances:
+            if not (routes := self._routes.of(request)):
                 raise _ServiceRemovedError
-            return self._take_slot(instances, request.method)
+            return self._take_slot(routes, request.method)
 
         return await self._capacity.wait(
             request.participant,
@@ -257,35 +244,18 @@ class _ServiceRemovedError(Exception):
     """A participant stopped serving a service while a call waited for a slot at it."""
 
 
-def _short_id(instance: InstanceRow) -> str:
-    """Return a short hash of an instance id, which has up to 128 characters. The ledger stores it with actions."""
-    return f"{crc32(instance.instance_id.encode()):08x}"
-
-
-def _short_ids(instances: Sequence[InstanceRow]) -> tuple[str, ...]:
-    return tuple(map(_short_id, instances))
-
-
-def _received_by(receivers: Sequence[InstanceRow], answer: AttemptResult) -> AttemptResult:
-    """Add what the registry knows about the instances that may have received a call."""
-    if answer.row_withheld and all(each.instance_id.endswith(CHECKED_SUFFIX) for each in receivers):
-        return replace(answer, row_withheld=False)
-    return replace(answer, instances=_short_ids(receivers)) if answer.outcome is not Outcome.SUCCEEDED else answer
-
-
-def _may_stream(request: CallRequest, instance: InstanceRow, instances: Sequence[InstanceRow]) -> bool:
-    """Whether a call may use a stream, which stays with one replica. Retries and shared addresses need balancing."""
-    if instance.connection is not None or request.attempt > 1:
-        return False
-    return len(instances) == 1 or sum(each.address == instance.address for each in instances) < 2
+def _service(request: CallRequest) -> str:
+    return request.method.partition("/")[0]
 
 
 def _not_sent(message: str, *, reason: str = "") -> AttemptResult:
     return AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=reason)
 
 
-def _not_served(service: str, participant: str) -> AttemptResult:
-    return _not_sent(f"participant {participant} doesn't serve {service}; start it (see `amends participant list`)")
+def _not_served(request: CallRequest) -> AttemptResult:
+    return _not_sent(
+        f"participant {request.participant} doesn't serve {_service(request)}; start it (see `amends participant list`)"
+    )
 
 
 def _postponed(request: CallRequest, queued_us: int) -> CallRequest:

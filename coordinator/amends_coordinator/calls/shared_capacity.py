@@ -103,13 +103,13 @@ class SharedCapacity(Capacity):
         for key, target in targets.items():
             share = self._shares[key]
             share.limit = max(share.limit, min(target, self._unclaimed(key)))
-        for participant in list(self._queues):
+        for participant in list(self.queues):
             self._serve(participant)
 
     def _plan(self, key: str, share: Share) -> tuple[int, SlotClaim]:
         """Shrink a share if it must, and return the limit to aim for and the claim to publish."""
         capacity, in_flight = share.instance.capacity, self.in_flight(share.instance)
-        queue = self._queues.get(share.instance.participant)
+        queue = self.queues.get(share.instance.participant)
         queued = 0 if queue is None else queue.call_count
         wanted = min(capacity, max(share.peak, in_flight + queued))
         if share.peak:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, Metadata, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, StepKind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.ports.ledger import InstanceRow
@@ -17,6 +17,11 @@ if TYPE_CHECKING:
 
 FULL = "PARTICIPANT_FULL"
 """The reason of a `NOT_SENT` answer when all instances are at capacity. It does not indicate an outage."""
+
+Trailers: TypeAlias = "Iterable[tuple[str, str | bytes]]"
+Reply: TypeAlias = "tuple[bytes, Trailers]"
+Transport: TypeAlias = "Callable[[str, bytes, Sequence[tuple[str, str]], float], Awaitable[Reply]]"
+"""Makes one call from its path, request, metadata and timeout in seconds. An error status raises `AioRpcError`."""
 
 
 class CallRequest(NamedTuple):

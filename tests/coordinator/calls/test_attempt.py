@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import grpc.aio
 import pytest
 
 from amends_coordinator.calls.attempt import send
+from amends_coordinator.calls.call_stream import unary_call
 from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.core.model.states import Outcome
 from tests.support.participant.attempts import compensation
@@ -61,7 +63,9 @@ async def channel(handler):
 
 async def attempt(channel, request=b"abc", *, timeout_s=TIMEOUT_S, secret=(), **fields):
     call = compensation()._replace(request=request, **fields)
-    return await send(channel, call, timeout_s=timeout_s, ledger_name="t", limit_bytes=1 << 20, secret=secret)
+    return await send(
+        partial(unary_call, channel), call, timeout_s=timeout_s, ledger_name="t", limit_bytes=1 << 20, secret=secret
+    )
 
 
 async def answer_to(wire):

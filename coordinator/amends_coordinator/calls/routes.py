@@ -1,0 +1,98 @@
+"""Lists the instances that can serve a call, with the facts about each that change only when the registry does."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+from zlib import crc32
+
+from amends_coordinator.core.model.answer import CHECKED_SUFFIX
+from amends_coordinator.ports.participants import capable_instances
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.ports.ledger import InstanceRow
+    from amends_coordinator.ports.participants import CallRequest, Directory
+
+MAX_CACHED_SERVICES = 10_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Route:
+    """One instance of a service.
+
+    Attributes:
+        short_id: A hash of the instance id, which has up to 128 characters. The ledger stores it with actions.
+        receivers: The short ids of the processes at the instance's address: its replicas behind a load balancer, or
+            its successor. Empty for a static participant.
+        checks_rows: Whether every receiver's OK counts as if it had the trailer `amends-row-checked`.
+        may_stream: False for a shared address, which needs balancing, because a stream stays with one replica.
+    """
+
+    instance: InstanceRow
+    short_id: str
+    receivers: tuple[str, ...]
+    checks_rows: bool
+    may_stream: bool
+
+
+@dataclass(slots=True)
+class _Service:
+    """The routes to one participant's service, the live instances that they were built from, and a count of turns."""
+
+    live: Sequence[InstanceRow] = ()
+    routes: Sequence[Route] = ()
+    turn: int = -1
+
+
+class Routes:
+    """Asks the directory at every call, and rebuilds a service's routes when its instances have changed."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._services: defaultdict[tuple[str, str, frozenset[str] | None], _Service] = defaultdict(_Service)
+
+    def of(self, request: CallRequest) -> Sequence[Route]:
+        """Return the routes of a call, in round-robin order or with the instances of its action first."""
+        service = request.method.partition("/")[0]
+        live = self._directory.instances(service=service, participant=request.participant)
+        known = self._services[service, request.participant, request.code_versions]
+        if known.live != live:
+            known.live, known.routes = live[:], _routes(capable_instances(live, request.code_versions))
+            if len(self._services) > MAX_CACHED_SERVICES:
+                self._services.clear()
+        routes = known.routes
+        if len(routes) < 2:
+            return routes
+        if request.attempt == 1 and request.barrier.row_instances:
+            return _preferring(request.barrier.row_instances, routes)
+        turn = known.turn = (known.turn + 1) % len(routes)
+        return (*routes[turn:], *routes[:turn])
+
+
+def _preferring(short_ids: tuple[str, ...], routes: Sequence[Route]) -> Sequence[Route]:
+    return sorted(routes, key=lambda route: route.short_id not in short_ids)
+
+
+def _routes(instances: Sequence[InstanceRow]) -> Sequence[Route]:
+    ids_at: defaultdict[str, list[str]] = defaultdict(list)
+    for instance in instances:
+        ids_at[instance.address].append(instance.instance_id)
+    receivers_at = {address: tuple(map(_short_id, ids)) for address, ids in ids_at.items()}
+    checks_at = {address: all(each.endswith(CHECKED_SUFFIX) for each in ids) for address, ids in ids_at.items()}
+    return [
+        Route(
+            instance=instance,
+            short_id=_short_id(instance.instance_id),
+            receivers=receivers_at[instance.address] if instance.connection is None else (),
+            checks_rows=checks_at[instance.address],
+            may_stream=instance.connection is None and len(ids_at[instance.address]) == 1,
+        )
+        for instance in instances
+    ]
+
+
+def _short_id(instance_id: str) -> str:
+    return f"{crc32(instance_id.encode()):08x}"
