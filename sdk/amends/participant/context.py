@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, TypeVar, cast
 
 from amends._definition.proto_files import method_messages
@@ -52,6 +53,7 @@ Member = TypeVar("Member", bound=StrEnum)
 
 POLL_UNTIL, REPLAY = headers.POLL_UNTIL, headers.REPLAY  # Released programs import every header name from here.
 REQUIRED_HEADERS = (SAGA_ID, KEY, KEY_UUID, LEDGER, STEP, KIND, DIRECTION, ATTEMPT)
+_required_values: Callable[[Mapping[str, Any]], tuple[str, ...]] = itemgetter(*REQUIRED_HEADERS)
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_DEADLINE_S = 7 * 24 * 3600.0
 """A longer deadline means none: gRPC's sync server reports a missing deadline as billions of years."""
@@ -201,27 +203,30 @@ class StepContext:
 
     def __init__(self, said: Mapping[str, str | bytes], remaining: Callable[[], float | None]) -> None:
         """Validate the metadata before the handler runs. Use `from_metadata` instead of calling this directly."""
-        for name in REQUIRED_HEADERS:
-            if not isinstance(said[name], str):
-                raise KeyError(name)
-        texts = cast("Mapping[str, str]", said)
+        _, key, _, ledger, _, kind, direction, attempt = required = _required_values(said)
+        try:
+            "".join(required)  # the cheapest check that all are text
+        except TypeError:
+            raise KeyError(_first_binary(said)) from None
         self._metadata, self.remaining, self.state = said, remaining, CallState()
-        self._attempt = int(texts[ATTEMPT])
+        self._attempt = int(attempt)
         if self._attempt < 1:
             raise ValueError(f"{ATTEMPT} must be at least 1, got {self._attempt}")
-        self._kind = _member(_KINDS, texts[KIND])
-        self._direction = _member(_DIRECTIONS, texts[DIRECTION])
-        target, step_time = _header(said, ACTION_TARGET), _header(said, STEP_TIME)
-        self._target = _member(_TARGETS, target) if target else None
+        self._kind = _KINDS.get(kind) or _member(_KINDS, kind)
+        self._direction = _DIRECTIONS.get(direction) or _member(_DIRECTIONS, direction)
+        self._target: ActionTarget | None = None
+        if ACTION_TARGET in said and (target := _header(said, ACTION_TARGET)):
+            self._target = _member(_TARGETS, target)
         if self._direction is Direction.COMPENSATION:
             if IF_UNRECORDED in said:  # The target may then be "other", so that an older barrier skips nothing
                 self._target = ActionTarget.SAME
-            if texts[DIRECTION].lower() == CONDITIONAL and REJECTED_IF not in said:
+            if direction.lower() == CONDITIONAL and REJECTED_IF not in said:
                 raise KeyError(REJECTED_IF)
-        self._step_time = datetime.fromisoformat(step_time) if step_time else None
-        self.ledger_key = _key_id((texts[LEDGER], texts[KEY]))
-        action_key = _header(said, ACTION_KEY)
-        self.ledger_key_of_action = _key_id((texts[LEDGER], action_key)) if action_key else None
+        step_time = said.get(STEP_TIME)
+        self._step_time = datetime.fromisoformat(step_time) if step_time and isinstance(step_time, str) else None
+        self.ledger_key = _key_id((ledger, key))
+        action_key = ACTION_KEY in said and _header(said, ACTION_KEY)
+        self.ledger_key_of_action = _key_id((ledger, action_key)) if action_key else None
 
     @property
     def attempt(self) -> int:
@@ -401,12 +406,13 @@ def step_of(metadata: Mapping[str, str | bytes], *, time_remaining: Callable[[],
         ) from error
 
 
-_current: ContextVar[StepContext] = ContextVar("amends_current_step")
+CURRENT_STEP: ContextVar[StepContext] = ContextVar("amends_current_step")
+"""Internal. Use `current_step` and `step_context`."""
 
 
 def current_step_or_none() -> StepContext | None:
     """Like `current_step`, but return None outside a step."""
-    return _current.get(None)
+    return CURRENT_STEP.get(None)
 
 
 def current_step() -> StepContext:
@@ -418,7 +424,7 @@ def current_step() -> StepContext:
         NotInStep: No step is running.
     """
     try:
-        return _current.get()
+        return CURRENT_STEP.get()
     except LookupError:
         raise NotInStep(
             "there is no current step: current_step() works only while a ParticipantServer or a StepInterceptor "
@@ -430,17 +436,21 @@ def current_step() -> StepContext:
 @contextmanager
 def step_context(step: StepContext) -> Generator[StepContext]:
     """Make `step` the current step inside the block, for example to test a handler directly."""
-    token = _current.set(step)
+    token = CURRENT_STEP.set(step)
     try:
         yield step
     finally:
-        _current.reset(token)
+        CURRENT_STEP.reset(token)
         step.state.answered = True
 
 
 def _header(metadata: Mapping[str, str | bytes], name: str) -> str:
     text = metadata.get(name, "")
     return text if isinstance(text, str) else ""
+
+
+def _first_binary(metadata: Mapping[str, str | bytes]) -> str:
+    return next(name for name in REQUIRED_HEADERS if not isinstance(metadata[name], str))
 
 
 def _member(members: Mapping[str, Member], text: str) -> Member:

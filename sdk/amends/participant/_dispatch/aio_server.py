@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import grpc
 from google.protobuf.message import Message
@@ -123,12 +123,14 @@ def _step_handler(
 ) -> Handler:
     request = ReceivedRequest(method)
     metadata = by_key(details.invocation_metadata or ())
+    is_step = headers.SAGA_ID in metadata
 
     async def answer(message: Message, context: Context) -> Message:
         if method.sync:
             executor: Executor = _PoolExecutor(threads, ContextInThread(context))
         else:
-            executor = Executor(cast("Context", _BoundedContext(context)) if headers.SAGA_ID in metadata else context)
+            bounded: Any = _BoundedContext(context) if is_step else context
+            executor = Executor(bounded)
         call = Call(method, metadata, request, message, executor)
         verdict = await calls.answer(call)
         text, trailers = call.trailers(verdict)
@@ -136,7 +138,7 @@ def _step_handler(
             trailers = (*trailers, (headers.CALL_STREAM, offer))
         context.set_trailing_metadata(trailers)
         if not isinstance(verdict, wire.Refusal):
-            if headers.SAGA_ID in metadata:
+            if is_step:
                 context.set_details("")  # the coordinator ignores a message with OK, and a long one would overflow
             return method.response.FromString(verdict.response)
         try:
@@ -154,6 +156,9 @@ class _BoundedContext:
 
     def __init__(self, context: Context) -> None:
         self._context = context
+        # Every call uses these, and `__getattr__` is slow.
+        self.time_remaining, self.code = context.time_remaining, context.code
+        self.trailing_metadata = context.trailing_metadata
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._context, name)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, Message
 
@@ -100,14 +100,21 @@ class Executor:
         return await work
 
 
-class Call(NamedTuple):
-    """An incoming call. `message` is the request after interceptors have seen it."""
+@dataclass(slots=True)
+class Call:
+    """An incoming call.
+
+    Attributes:
+        message: the request after interceptors have seen it.
+        timeout_s: the time that a step has left when its handler starts. 0 without a deadline.
+    """
 
     method: ServedMethod
     metadata: Mapping[str, str | bytes]
     request: ReceivedRequest
     message: Message
     executor: Executor
+    timeout_s: float = 0.0
 
     def trailers(self, verdict: Verdict) -> tuple[str, wire.Trailers]:
         """Return the status message and all trailers to send. Only saga steps have a size limit."""

@@ -7,21 +7,19 @@ stream. The stream's own RPC skips the interceptors, because they expect the app
 from __future__ import annotations
 
 import asyncio
-import inspect
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import grpc
 from google.protobuf.message import DecodeError
 
-from amends._shared.batching import CAPACITY, FRAME_BYTES, STATUS_CODES, ServerStream
+from amends._shared.batching import CAPACITY, FRAME_BYTES, ServerStream
 from amends._shared.headers import CALL_STREAM
 from amends._shared.tracing import outside_trace
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
 from amends.participant import _wire as wire
-from amends.participant._dispatch.handler_contexts import ContextInThread
-from amends.participant._dispatch.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
+from amends.participant._dispatch.local_calls import Pairs, pairs_of
+from amends.participant._dispatch.local_dispatch import Header, UnaryContext, handler_selector, header_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -43,7 +41,7 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
     """Serves call streams. Add it to the server's handlers, and put it before any interceptors.
 
     Args:
-        serve: selects the handler of a call.
+        serve: selects the handler of a call, which must be async.
         interceptors: the server's other interceptors, outermost first.
         instance_id: returns the id that a caller must name, or None to refuse all streams.
     """
@@ -51,7 +49,7 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
     def __init__(
         self, serve: Serve, interceptors: Sequence[grpc.aio.ServerInterceptor], instance_id: Callable[[], str | None]
     ) -> None:
-        self._select = intercepted(serve, interceptors)
+        self.select = handler_selector(serve, interceptors)
         self._instance_id = instance_id
         self._stopping = asyncio.Event()
 
@@ -73,20 +71,13 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "the call stream is for another instance")
         try:
             with outside_trace():  # each call has its own trace
-                await _Stream(context, self._select).run(self._stopping)
+                await _Stream(context, self.select).run(self._stopping)
         except DecodeError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid call stream frame: {error}")
         except grpc.aio.InternalError:
             wire.log.debug("a call stream was closed during a write")
         for frame in _NO_FRAMES:
             yield frame
-
-
-class _Header(NamedTuple):
-    """A metadata pair with the attribute names that gRPC gives it."""
-
-    key: str
-    value: str | bytes
 
 
 class _Stream(ServerStream[_Result]):
@@ -96,7 +87,7 @@ class _Stream(ServerStream[_Result]):
         super().__init__(context, capacity=CAPACITY)
         self.context, self._select = context, select
         headers = pairs_of(context.invocation_metadata())
-        self._inherited = tuple(_Header(*pair) for pair in headers if pair[0] not in NOT_INHERITED)
+        self._inherited = tuple(header_of(pair) for pair in headers if pair[0] not in NOT_INHERITED)
         self._inherited_keys = frozenset(header.key for header in self._inherited)
         self._opened_s = self._loop.time()
         self._limit_bytes = FRAME_BYTES
@@ -115,36 +106,27 @@ class _Stream(ServerStream[_Result]):
         for call_id in frame.cancelled_call_ids:
             self._cancel(call_id)
         for call in frame.calls:
-            await self._wait_for_capacity()
+            if len(self._in_flight) + len(self._results.items) > self._capacity:
+                await self._wait_for_capacity()
             call_id, method, deadline_s = call.call_id, call.method, written_s + call.timeout_s
             if call_id in self._in_flight or not deadline_s < written_s + MAX_TIMEOUT_S:
                 raise DecodeError(f"call {call_id} is already running or has an invalid timeout")
-            context = _StreamedContext(self, call_id, self._metadata(call.metadata), deadline_s)
-            self._spawn(call_id, self._run_call(method, call.request, context), deadline_s, method)
+            context = _StreamedContext(self._metadata(call.metadata), deadline_s=deadline_s)
+            context.stream, context.call_id = self, call_id
+            self._spawn(call_id, context.run(self._select, method, call.request), deadline_s, method)
+            context.task = self._in_flight[call_id]
 
     def _metadata(self, text: str) -> Pairs:
         """Merge a call's headers with the stream's. A call cannot override an identity that a proxy set."""
         parts = text.split("\n")
         keys = parts[::2]
-        own: Iterable[_Header] = map(_Header, keys, parts[1::2])
+        own: Iterable[Header] = map(header_of, zip(keys, parts[1::2], strict=False))
         if not self._inherited_keys.isdisjoint(keys):
             own = [header for header in own if header.key not in self._inherited_keys]
         return (*own, *self._inherited)
 
-    async def _run_call(self, method: str, request: bytes, context: _StreamedContext) -> None:
-        context.task = self._in_flight[context.call_id]
-        try:
-            if context.time_remaining():
-                handler = await self._select(CallDetails(method, context.metadata))
-                context.finish(await _invoke(handler, request, context))
-        except Exception as error:  # noqa: BLE001 - one call must not break the stream
-            if not context.done():
-                wire.log.exception("a streamed call of %s failed", method)
-                refusal = wire.masked(f"the call of {method}", error)
-                context.error_code, context.message, context.trailers = refusal.code, refusal.text, ()
-                context.finish(b"")
-        finally:
-            self._finish(context.call_id)
+    def end_call(self, call_id: int) -> None:
+        self._finish(call_id)
 
     def respond(self, context: _StreamedContext, response: bytes) -> None:
         """Queue a call's result. An oversized one fails as a unary call would, because it would break the stream."""
@@ -174,89 +156,32 @@ class _Stream(ServerStream[_Result]):
 def _result_message(context: _StreamedContext, response: bytes) -> pb.CallResult:
     text, pairs = wire.fit(context.message, context.trailers)
     trailers = {key: value if isinstance(value, bytes) else value.encode() for key, value in pairs}
-    code: object = context.error_code
-    if code is None:
+    if context.error_code is None:
         return pb.CallResult(call_id=context.call_id, response=response, trailers=trailers)
-    if isinstance(code, int):  # gRPC also accepts a number
-        code = STATUS_CODES.get(code)
-    if not isinstance(code, grpc.StatusCode) or code is grpc.StatusCode.OK:  # an abort with OK has no response
-        code = grpc.StatusCode.UNKNOWN
-    message = text.encode("utf-8", "replace").decode()
-    return pb.CallResult(call_id=context.call_id, code=code.value[0], message=message, trailers=trailers)
+    code, message = context.failure_code().value[0], text.encode("utf-8", "replace").decode()
+    return pb.CallResult(call_id=context.call_id, code=code, message=message, trailers=trailers)
 
 
-async def _invoke(handler: Handler | None, request: bytes, context: _StreamedContext) -> bytes:
-    if handler is None or handler.unary_unary is None:
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-    behaviour: Any = handler.unary_unary  # the stubs describe only sync handlers
-    message = request if handler.request_deserializer is None else handler.request_deserializer(request)
-    if inspect.iscoroutinefunction(behaviour):
-        response = await behaviour(message, context)
-    else:
-        response = await _in_thread(behaviour, message, context)
-    if context.error_code is not None:
-        return b""
-    data: object = response if handler.response_serializer is None else handler.response_serializer(response)
-    if not isinstance(data, bytes):
-        raise TypeError(f"the serialized response is {type(data).__name__} instead of bytes")
-    return data
-
-
-async def _in_thread(behaviour: Callable[[Any, Any], Any], message: object, context: _StreamedContext) -> Any:
-    """Run a sync handler that an interceptor substituted, as gRPC does."""
-    buffered, response = ContextInThread(context), None
-    try:
-        with suppress(grpc.aio.AbortError):
-            response = await asyncio.to_thread(behaviour, message, buffered)
-    finally:
-        buffered.end()
-    context.set_code(buffered.code() or grpc.StatusCode.OK)
-    context.message, context.trailers = buffered.details(), buffered.trailing_metadata()
-    return response
-
-
-class _StreamedContext(LocalContext):
+class _StreamedContext(UnaryContext):
     """The context of one streamed call."""
 
-    task: asyncio.Task[None]
-    _done = False
+    stream: _Stream
+    call_id: int
 
-    def __init__(self, stream: _Stream, call_id: int, metadata: Pairs, deadline_s: float) -> None:
-        super().__init__(metadata, deadline_s=deadline_s)
-        self._stream, self.call_id = stream, call_id
+    def _respond(self, response: bytes) -> None:
+        self.stream.respond(self, response)
 
-    def finish(self, response: bytes) -> None:
-        """Send the result, unless one was sent already."""
-        if not self._done:
-            self._stream.respond(self, response)
-            self._done = True
-
-    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
-        """Send the status at once. It stands even if the handler catches the exception."""
-        if self._done:
-            raise grpc.aio.UsageError("Abort already called!")
-        try:
-            await super().abort(code, details, trailing_metadata)
-        finally:
-            self.finish(b"")
-
-    async def write(self, message: Any) -> None:
-        raise grpc.aio.UsageError("a unary handler must return its response")
-
-    def done(self) -> bool:
-        return self._done
-
-    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        self.task.add_done_callback(lambda _: callback(self))
+    def _ended(self) -> None:
+        self.stream.end_call(self.call_id)
 
     def peer(self) -> str:
-        return self._stream.context.peer()
+        return self.stream.context.peer()
 
     def peer_identities(self) -> Iterable[bytes] | None:
-        return self._stream.context.peer_identities()
+        return self.stream.context.peer_identities()
 
     def peer_identity_key(self) -> str | None:
-        return self._stream.context.peer_identity_key()
+        return self.stream.context.peer_identity_key()
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        return self._stream.context.auth_context()
+        return self.stream.context.auth_context()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Executor, Future
 from functools import partial
@@ -25,24 +25,27 @@ class CallsInFlight:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._count = 0
+        self._calls: deque[None] = deque()  # one entry per call, because `append` and `pop` need no lock
         self._waiting: list[Future[None]] = []
 
     @property
     def count(self) -> int:
         """The number of running calls."""
-        return self._count
+        return len(self._calls)
 
     def begin(self) -> None:
         """Count a call until `end`."""
-        with self._lock:
-            self._count += 1
+        self._calls.append(None)
 
     def end(self) -> None:
         """Stop counting a call, however it ended."""
+        self._calls.pop()
+        if self._waiting:
+            self._notify_if_idle()
+
+    def _notify_if_idle(self) -> None:
         with self._lock:
-            self._count -= 1
-            if self._count > 0:
+            if self._calls:
                 return
             waiting, self._waiting = self._waiting, []
         for idle in waiting:
@@ -76,10 +79,8 @@ class CallsInFlight:
     def _idle(self) -> Future[None]:
         idle: Future[None] = Future()
         with self._lock:
-            if self._count > 0:
-                self._waiting.append(idle)
-                return idle
-        idle.set_result(None)
+            self._waiting.append(idle)
+        self._notify_if_idle()
         return idle
 
 
@@ -122,18 +123,14 @@ class KeyMemory:
         # Hashes keep ten thousand entries small enough to stay in the CPU cache.
         fingerprint = hash((method, request))
         with self._lock:
-            known = self._running.get(key)
-            conflict = None if known is None else key
-            if known is None:
-                known = self._ended.get(key)
-            if known is not None and known != fingerprint:
+            is_running = key in self._running
+            if (self._running if is_running else self._ended).get(key, fingerprint) != fingerprint:
                 raise KeyInUseError(
                     f"key {step.key} of ledger {step.ledger!r} was used for another request, so this call did not "
                     "run; if the ledger was recreated, use new saga ids or restart this participant"
                 )
-            if conflict is None and step.ledger_key_of_action in self._running:
-                conflict = step.ledger_key_of_action
-            if conflict is None:
+            conflict = key if is_running else step.ledger_key_of_action
+            if conflict not in self._running:
                 self._running[key] = fingerprint
                 return None
             ended: Future[None] = Future()
@@ -149,17 +146,14 @@ class KeyMemory:
         with self._lock:
             fingerprint = self._running.pop(key)
             if step.state.guard is None:
-                self._remember(key, fingerprint)
+                self._ended[key] = fingerprint
+                self._ended.move_to_end(key)
+                if len(self._ended) > self._limit:
+                    self._ended.popitem(last=False)
             ended = self._waiting.pop(key, ()) if self._waiting else ()
         for waiting in ended:
             if waiting.set_running_or_notify_cancel():
                 waiting.set_result(None)
-
-    def _remember(self, key: Hashable, fingerprint: int) -> None:
-        self._ended[key] = fingerprint
-        self._ended.move_to_end(key)
-        if len(self._ended) > self._limit:
-            self._ended.popitem(last=False)
 
 
 async def wait_on_loop(other: Future[None], step: StepContext) -> None:

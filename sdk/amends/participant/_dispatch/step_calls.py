@@ -25,11 +25,10 @@ import inspect
 import logging
 import sys
 import threading
-from collections.abc import Awaitable, Coroutine
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import grpc
 
@@ -39,7 +38,7 @@ from amends._shared.saga_waits import around_saga_wait
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch import django_connections
-from amends.participant._dispatch.call import Call
+from amends.participant._dispatch.call import Call, ServedMethod
 from amends.participant._dispatch.concurrency import (
     CallsInFlight,
     KeyInUseError,
@@ -56,12 +55,12 @@ from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
 from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant.context import (
+    CURRENT_STEP,
     Direction,
     ServedCall,
     StepContext,
     StepKind,
     is_rejection,
-    step_context,
     step_of,
 )
 from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, WiringFault, refusal_in, with_code
@@ -74,6 +73,9 @@ log = logging.getLogger("amends.participant")
 PROPAGATED = (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit)
 LATE_S = 0.1
 """A cancelled handler may take this long to end without a warning."""
+_KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
+
+_Run: TypeAlias = Callable[[Call, StepContext], Awaitable[Verdict]]
 
 
 class MalformedStepError(Exception):
@@ -112,22 +114,22 @@ class StepCalls:
         """Run a call and return what to send."""
         self._in_flight.begin()
         try:
-            step = self._step(call)
+            step, method = self._step(call), call.method
+            run = self._run_within_limits if method.sync or method.limits else self._run_timed
             if step is None:
-                return await self._run_within_limits(call, None)
-            while (other := self._keys.begin(step, call.method.name, call.request.sent)) is not None:
-                if call.method.sync:
+                return await run(call, None)
+            while (other := self._keys.begin(step, method.name, call.request.sent)) is not None:
+                if method.sync:
                     self._late_results.join(step)
                 await call.executor.wait(other, step)
             try:
-                verdict = await self._run_once(call, step)
+                if step.attempt == 1:
+                    return await run(call, step)
+                return await self._run_retry(run, call, step)
             finally:
                 self._keys.end(step)
                 if step.state.guard is not None:
-                    self._guarded_methods.add(call.method.name)
-            if step.attempt > 1 and isinstance(verdict, Answer) and self._skipped_its_guard(call, step):
-                return verdict._replace(unguarded=True)
-            return verdict
+                    self._guarded_methods.add(method.name)
         except TryLater as later:
             return wire.try_later(later)
         except LimitReachedError as reached:
@@ -164,15 +166,16 @@ class StepCalls:
             step.state.served = ServedCall(self.participant, call.method.name, call.request.sent, call.method.sync)
         return step
 
-    async def _run_once(self, call: Call, step: StepContext) -> Verdict:
-        if step.attempt > 1 and (late := self._late_results.take(step)) is not None:
-            self._late_results.keep(step, late, is_lost=False)  # This reply may be too late as well.
-            return late
-        return await self._run_within_limits(call, step)
+    async def _run_retry(self, run: _Run, call: Call, step: StepContext) -> Verdict:
+        if (verdict := self._late_results.take(step)) is not None:
+            self._late_results.keep(step, verdict, is_lost=False)  # This reply may be too late as well.
+        else:
+            verdict = await run(call, step)
+        if isinstance(verdict, Answer) and self._skipped_its_guard(call, step):
+            return verdict._replace(unguarded=True)
+        return verdict
 
     async def _run_within_limits(self, call: Call, step: StepContext | None) -> Verdict:
-        if not (call.method.sync or call.method.limits):
-            return await self._run_timed(call, step)
         permit = await self._limiter.acquire(call.method, step)
         around_saga_wait.set(partial(self._limiter.saga_wait, permit))  # It does nothing after the release.
         try:
@@ -184,9 +187,10 @@ class StepCalls:
         """Run the handler in its span, and deal with a timeout that is too short for it."""
         if step is None:
             return await self._invoke(call, None)
-        context, timeout_s = call.executor.context, step.time_remaining() or 0.0
+        context = call.executor.context
+        timeout_s = call.timeout_s = step.time_remaining() or 0.0
         try:
-            traced = step.traceparent or step.baggage or server_span()
+            traced = "traceparent" in call.metadata or "baggage" in call.metadata or server_span()
             verdict = await (self._traced(call, step) if traced else self._invoke(call, step))
         finally:
             left_s = step.time_remaining() or 0.0
@@ -224,7 +228,10 @@ class StepCalls:
     async def _invoke(self, call: Call, step: StepContext | None) -> Verdict:
         """Run the handler and convert its exceptions to statuses."""
         try:
-            return await self._run_recorded(call, step)
+            run = _run_with_django if django_connections.is_configured() else _run
+            if step is not None and _watch_writes(call.method, step) and "amends.http" in sys.modules:
+                return await self._run_recorded(run, call, step)
+            return await run(call, step)
         except Rejected as rejection:
             return wire.rejected(rejection, participant=self.participant)
         except TryLater as later:
@@ -240,16 +247,8 @@ class StepCalls:
             self.exceptions.log(f"the handler of {call.method.name}", error, _log_suffix(step))
             return self.exceptions.report(f"the handler of {call.method.name}", error)
 
-    async def _run_recorded(self, call: Call, step: StepContext | None) -> Verdict:
+    async def _run_recorded(self, run: _Run, call: Call, step: StepContext) -> Verdict:
         """Run the handler, and record the database writes of an undeclared action for `amends.http`."""
-        run = _run_with_django if django_connections.is_configured() else _run
-        if step is None or step.direction is not Direction.ACTION or step.kind is StepKind.READ_ONLY:
-            return await run(call, step)
-        if step.kind in {StepKind.COMPENSATABLE, StepKind.PIVOT}:
-            step.state.needs_row = partial(servicer_relies_on_row, call.method.name, call.method.behaviour)
-        step.state.counts_database_writes = not call.method.ignore_database_writes
-        if call.method.ignore_database_writes or "amends.http" not in sys.modules:
-            return await run(call, step)
         attempt = call.method.name, step.ledger_key, step.attempt
         writes = step.state.database_writes = self._earlier_attempts.recorder(*attempt)
         try:
@@ -258,6 +257,16 @@ class StepCalls:
         finally:
             if step.state.writes is not None:
                 self._earlier_attempts.remember(*attempt, writes)
+
+
+def _watch_writes(method: ServedMethod, step: StepContext) -> bool:
+    """Set up an action for the checks of `amends.http`. Return whether they need its database writes."""
+    if step.direction is not Direction.ACTION or (kind := step.kind) is StepKind.READ_ONLY:
+        return False
+    if kind in _KINDS_WITH_ROWS:
+        step.state.needs_row = partial(servicer_relies_on_row, method.name, method.behaviour)
+    counts = step.state.counts_database_writes = not method.ignore_database_writes
+    return counts
 
 
 def _may_have_stopped_early(context: HandlerContext) -> bool:
@@ -304,9 +313,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         error = step.state.writes.review(error)
         if error is None or isinstance(error, grpc.aio.AbortError):
             error = doubt_of_status(step, _context_status(call.executor.context).code) or error
-    guard = step.state.guard if step is not None else None
-    if guard is not None and step is not None:
-        verdict = await _guarded(guard, call, step, returned, error)
+    if step is not None and step.state.guard is not None:
+        verdict = await _guarded(step.state.guard, call, step, returned, error)
         if verdict is not None:
             return verdict
     if error is not None:
@@ -315,24 +323,29 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
 
 
 async def _run_handler(call: Call, step: StepContext | None) -> object:
-    if step is not None and call.method.sync:
-        step.state.thread_id = threading.get_ident()
-    with nullcontext() if step is None else step_context(step):
-        returned = call.method.behaviour(call.message, call.executor.context)
+    """Run the handler as in `step_context`, whose generator would cost more than this whole function."""
+    method, token = call.method, None
+    if step is not None:
+        token = CURRENT_STEP.set(step)
+        if method.sync:
+            step.state.thread_id = threading.get_ident()
+    try:
+        returned = method.behaviour(call.message, call.executor.context)
         if not inspect.isawaitable(returned):
             return returned
-        if call.method.sync:
+        if method.sync:
             raise _not_async(call, returned)
-        timeout_s = None if step is None else step.time_remaining()
-        if timeout_s is None:
-            return await returned
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + timeout_s
+        now = asyncio.get_running_loop().time
+        deadline_s = now() + call.timeout_s
         try:
             return await returned
         finally:
-            if (late_s := loop.time() - deadline_s) > LATE_S:
+            if call.timeout_s and (late_s := now() - deadline_s) > LATE_S:
                 _warn_of_blocked_loop(call, step, late_s)
+    finally:
+        if step is not None and token is not None:
+            CURRENT_STEP.reset(token)
+            step.state.answered = True
 
 
 def _warn_of_blocked_loop(call: Call, step: StepContext | None, late_s: float) -> None:
@@ -398,7 +411,7 @@ def _encode_response(call: Call, step: StepContext | None, returned: object) -> 
         )
         text = f"the response of {method.name} cannot be serialized ({type(error).__name__}); see the participant's log"
         return wire.status(grpc.StatusCode.INTERNAL, text)
-    return Answer(response=response, abort_reason=step.state.abort_reason if step is not None else None)
+    return Answer(response, None if step is None else step.state.abort_reason)
 
 
 def doubt_of_status(step: StepContext, code: grpc.StatusCode) -> BaseException | None:
@@ -424,8 +437,8 @@ def _context_status(context: HandlerContext) -> wire.Refusal:
 
 def _code(context: HandlerContext) -> int:
     # Despite the stubs, gRPC's asyncio context returns an int, which is 0 until the handler sets a code.
-    code = cast("grpc.StatusCode | int | None", context.code())
-    return int(code.value[0]) if isinstance(code, grpc.StatusCode) else int(code or 0)
+    code: Any = context.code()
+    return 0 if not code else int(code.value[0] if isinstance(code, grpc.StatusCode) else code)
 
 
 def _log_suffix(step: StepContext | None) -> str:

@@ -114,6 +114,8 @@ class StepSpan:
 
 def server_span() -> Span | None:
     """Return the current span, if it is a server span that records. Only the SDK's spans tell their kind."""
+    if not telemetry_context.get_current():
+        return None
     span = trace.get_current_span()
     return span if span.is_recording() and getattr(span, "kind", None) is SpanKind.SERVER else None
 
