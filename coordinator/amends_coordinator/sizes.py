@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.client import ClientPlan
-from amends_coordinator.core.model.saga import IndexedDeadLetters, IndexedIntents
+from amends_coordinator.core.model.saga import IndexedIntents
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.client import AddedStep
@@ -46,11 +46,13 @@ def saga_bytes(saga: Saga) -> int:
 
 def state_bytes(saga: Saga) -> int:
     """Return the size without a client's steps, which is cheap enough for every write."""
-    intents, letters = saga.intents, saga.dead_letters
-    if type(intents) is IndexedIntents and type(letters) is IndexedDeadLetters:  # saves three calls
-        row_count = intents.by_key.size + letters.by_key.size
-        return len(saga.input) + len(saga.output or b"") + intents.payload_bytes + ROW_BYTES * row_count
-    return saga.payload_bytes + ROW_BYTES * (len(intents) + len(letters))
+    intents = saga.intents
+    if type(intents) is not IndexedIntents:  # saves a call
+        intents = IndexedIntents.of(intents)
+    size = len(saga.input) + intents.payload_bytes + ROW_BYTES * len(intents.by_key)
+    if saga.dead_letters:
+        size += ROW_BYTES * len(saga.dead_letters)
+    return size + len(saga.output) if saga.output else size
 
 
 def added_step_bytes(saga: Saga, *, start: int = 0) -> int:

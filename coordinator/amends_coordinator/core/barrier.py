@@ -26,7 +26,7 @@ from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, I
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Intent
+    from amends_coordinator.core.model.saga import Attempt, Intent
 
 NOT_RECORDED = "ACTION_NOT_RECORDED"
 
@@ -66,11 +66,12 @@ def mark_barrier_missing(step: StepPlan, intent: Intent) -> Intent:
     return replace(intent, attempts=(*intent.attempts[:-1], replace(intent.attempts[-1], barrier_missing=True)))
 
 
-def record_instances(step: StepPlan, action: Intent, instances: tuple[str, ...]) -> Intent:
-    """Store the instances that may have run an action with its latest attempt."""
+def attempts_at(step: StepPlan, action: Intent, instances: tuple[str, ...]) -> tuple[Attempt, ...]:
+    """Return an action's attempts, with the instances that may have run it stored in the latest one."""
     if not (instances and action.attempts and guards.may_gain_barrier(step)):
-        return action
-    return replace(action, attempts=(*action.attempts[:-1], replace(action.attempts[-1], instances=instances)))
+        return action.attempts
+    *earlier, last = action.attempts
+    return (*earlier, replace(last, instances=instances))
 
 
 def _action_terms(step: StepPlan) -> BarrierTerms:

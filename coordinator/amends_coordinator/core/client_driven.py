@@ -23,7 +23,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.backward import roll_back
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.forward import deadline_of
-from amends_coordinator.core.index.progress import Timer
+from amends_coordinator.core.index.progress import DEADLINE, EFFECT, RETRY
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import (
     MAX_STEPS,
@@ -150,7 +150,7 @@ def apply_timeouts(draft: Draft) -> None:
     if is_idle(draft):
         message = f"the client sent no request for {_session(draft).idle_timeout_us / 1e6:g} s"
         roll_back(draft, Failure(step=None, reason=IDLE_TIMEOUT, status_code="", message=message, time=draft.at.now))
-    if Timer.EFFECT not in draft.index.timers.lists:
+    if EFFECT not in draft.index.timers.lists:
         return
     overdue = takewhile(lambda effect: not _runs_beyond(draft, effect, draft.at.now), _pending_effects(draft))
     for intent in draft.in_order([effect.key for effect in overdue]):
@@ -161,7 +161,7 @@ def apply_timeouts(draft: Draft) -> None:
 
 def _pending_effects(draft: Draft) -> Iterator[Intent]:
     """Yield the effects whose attempt is closed, and then the others by their deadline."""
-    return draft.rows(draft.index.timers.entries(Timer.EFFECT))
+    return draft.rows(draft.index.timers.entries(EFFECT))
 
 
 def _runs_beyond(draft: Draft, effect: Intent, time: int) -> bool:
@@ -171,6 +171,9 @@ def _runs_beyond(draft: Draft, effect: Intent, time: int) -> bool:
 
 def is_idle(draft: Draft) -> bool:
     """Whether the idle timeout has expired."""
+    session = draft.saga.client
+    if session is None or draft.at.now < session.active_time + session.idle_timeout_us:
+        return False
     deadline_time, uptime = _idle_deadline(draft), draft.at.ledger_uptime
     confirmed_time = draft.at.now if uptime is None else min(draft.at.now, uptime.until)
     return deadline_time is not None and confirmed_time >= deadline_time
@@ -179,10 +182,11 @@ def is_idle(draft: Draft) -> bool:
 def timeout_times(draft: Draft) -> list[Instant]:
     """Return when `apply_timeouts` has something to check."""
     times: list[Instant] = []
-    for effect in _pending_effects(draft):
-        if times and _runs_beyond(draft, effect, times[0] - 1):
-            break
-        times = [min([*times, give_up_time(draft, effect)])]
+    if EFFECT in draft.index.timers.lists:
+        for effect in _pending_effects(draft):
+            if times and _runs_beyond(draft, effect, times[0] - 1):
+                break
+            times = [min([*times, give_up_time(draft, effect)])]
     idle_time = idle_due_time(draft)
     return times if idle_time is None else [*times, idle_time]
 
@@ -229,7 +233,7 @@ def _idle_deadline(draft: Draft) -> Instant | None:
     if not guards.abort_applies(draft.saga):
         return None
     timers = draft.index.timers.lists
-    if timers and guards.client_awaits_call(draft.rows(timers.get(Timer.DEADLINE, ()), timers.get(Timer.RETRY, ()))):
+    if timers and guards.client_awaits_call(draft.rows(timers.get(DEADLINE, ()), timers.get(RETRY, ()))):
         return None
     session, uptime = _session(draft), draft.at.ledger_uptime
     since = session.active_time if uptime is None else max(session.active_time, uptime.since)
@@ -237,8 +241,8 @@ def _idle_deadline(draft: Draft) -> Instant | None:
 
 
 def _add_step(draft: Draft, request: AddStep) -> None:
-    step = request.step
-    known = _plan(draft).added.get(step.name)
+    step, added = request.step, _plan(draft).added
+    known = added.find(step.name)
     if known is None or step.role is StepRole.EFFECT:
         _require_open(draft)
     if known is not None:
@@ -247,7 +251,7 @@ def _add_step(draft: Draft, request: AddStep) -> None:
         if step.role is StepRole.EFFECT:
             _announce_again(draft, draft.plan.by_name[step.name], request)
         return
-    if len(_plan(draft).added) >= MAX_STEPS:
+    if len(added) >= MAX_STEPS:
         raise CommandRefusedError(
             Refusal.TOO_MANY_STEPS,
             f"saga {draft.saga.id} has reached the limit of {MAX_STEPS} steps; commit or abort it",
@@ -255,11 +259,11 @@ def _add_step(draft: Draft, request: AddStep) -> None:
     if step.role is StepRole.EFFECT and not step.effect_timeout_us:
         step = replace(step, effect_timeout_us=_session(draft).idle_timeout_us)
     _append(draft, step)
-    added = draft.plan.by_name[step.name]
+    plan = draft.plan.by_name[step.name]
     if step.role is StepRole.EFFECT:
-        _begin_effect(draft, new_intent(draft, added, ACTION), request)
+        _begin_effect(draft, new_intent(draft, plan, ACTION), request)
     elif step.role is StepRole.CALL:
-        draft.announce(new_intent(draft, added, ACTION), deadline_of(draft, added, ACTION))
+        draft.announce(new_intent(draft, plan, ACTION), deadline_of(draft, plan, ACTION))
 
 
 def _append(draft: Draft, step: AddedStep) -> None:
@@ -302,14 +306,14 @@ def _commit(draft: Draft, request: Commit) -> None:
             Refusal.STEPS_OPEN,
             f"saga {draft.saga.id} cannot commit until these steps have an outcome: {', '.join(unsettled)}",
         )
-    if (letter := _open_late_report(draft)) is not None:
+    if draft.dead_letters.open_count and (letter := _open_late_report(draft)) is not None:
         _roll_back_for(draft, letter.step, "LATE_REPORT", letter.last_error)
         return
     for step in steps:
         if step.name in plan.added:
             raise _name_in_use(draft, step.name)
         _append(draft, step)
-    rejected_count = sum(action.state is IntentState.REJECTED for action in draft.actions)
+    rejected_count = sum(each.state is IntentState.REJECTED and each.direction is ACTION for each in draft.intents)
     session = replace(_session(draft), committing=True, rejected_count=rejected_count)
     draft.change(client=session, point_of_no_return_passed=True, unproven=draft.saga.unproven or request.unproven)
 

@@ -31,6 +31,7 @@ from amends_coordinator.core.model.events import (
     Woken,
 )
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import SINGLE_CALL
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import (
     ACTION,
@@ -120,24 +121,24 @@ def _end_attempt(draft: Draft, intent: Intent, answer: AttemptResult) -> None:
     if draft.plan.child_call_count and intent.is_child:
         _roll_back_for(draft, children.settle_child(draft, intent, answer))
         return
-    step = draft.plan.by_name[intent.step]
-    failure: Failure | None = None
-    if intent.direction is not Direction.COMPENSATION:
-        answer = apply_rejected_if(step, answer)
-        if answer.outcome is not Outcome.SUCCEEDED and (intent.direction is ACTION or step.lookup is None):
+    step, is_action = draft.plan.by_name[intent.step], intent.direction is ACTION
+    if is_action or intent.direction is Direction.LOOKUP:
+        if step.action.rejection_in or step.form is not SINGLE_CALL:
+            answer = apply_rejected_if(step, answer)
+        if answer.outcome is not Outcome.SUCCEEDED and (is_action or step.lookup is None):
             answer = reclassify(step.action, answer)
     if draft.at.barrier_changed:
         intent = mark_barrier_missing(step, intent)
-    if intent.unsettled or intent.direction is not ACTION:
+    if intent.unsettled or not is_action:
         answer = doubt_changed_barrier(draft, step, intent, answer)
-    if intent.direction is ACTION:
-        failure = settle_action(draft, step, draft.close_attempt(intent, answer), answer)
+    intent = draft.close_attempt(intent, answer)
+    if is_action:
+        if failure := settle_action(draft, step, intent, answer):
+            _roll_back_for(draft, failure)
     elif intent.direction is Direction.LOOKUP:
-        failure = settle_lookup(draft, step, draft.close_attempt(intent, answer), answer)
+        _roll_back_for(draft, settle_lookup(draft, step, intent, answer))
     else:
-        settle_compensation(draft, step, draft.close_attempt(intent, answer), answer)
-    if failure is not None:
-        _roll_back_for(draft, failure)
+        settle_compensation(draft, step, intent, answer)
 
 
 def _roll_back_for(draft: Draft, failure: Failure | None) -> None:
@@ -210,6 +211,10 @@ def _timeout_reported(draft: Draft) -> bool:
     return DeadLetterReason.TIMED_OUT in draft.dead_letters.reasons
 
 
+def _timeout_is_suspended(draft: Draft) -> bool:
+    return _timeout_reported(draft) or restore.awaits_operator(draft)
+
+
 def _report_failure(draft: Draft, event: DriverFailed) -> None:
     reason = DeadLetterReason.DRIVER_FAILED
     if not any(letter.reason is reason and guards.letter_is_open(letter) for letter in draft.dead_letters):
@@ -258,22 +263,26 @@ def _advance(draft: Draft) -> None:
         _apply_timeout(draft)
     if KEY_EXPIRY in draft.index.timers.lists:
         _give_up_expired(draft)
-    if guards.awaits_client(draft.saga):
-        restore.report_missing_client(draft)
-    elif draft.saga.client is not None:
-        restore.stop_awaiting_client(draft)
-        client_driven.apply_timeouts(draft)
+    if draft.saga.client is not None:
+        _check_client(draft)
     if draft.plan.has_flow and draft.saga.state is RUNNING:
         _roll_back_for(draft, advance_flow(draft, draft.plan.graph))
-    state = draft.saga.state
-    if state is RUNNING:
+    if draft.saga.state is RUNNING:
         advance_forward(draft)
         return
-    if state is SagaState.COMPENSATING:
+    if draft.saga.state is SagaState.COMPENSATING:
         advance_rollback(draft)
     if draft.saga.state is SagaState.COMPENSATED:
         advance_flow(draft, draft.plan.on_compensated_graph)
         advance_on_compensated(draft)
+
+
+def _check_client(draft: Draft) -> None:
+    if guards.awaits_client(draft.saga):
+        restore.report_missing_client(draft)
+    else:
+        restore.stop_awaiting_client(draft)
+        client_driven.apply_timeouts(draft)
 
 
 def _with_wake_up(draft: Draft) -> Decision:
@@ -296,10 +305,10 @@ def _due_time(draft: Draft) -> Instant | None:
         return None
     timers = draft.index.timers.lists
     times = [Instant(timers[SIGNAL][0][0])] if SIGNAL in timers else []
-    if guards.awaits_client(saga):
+    if saga.client is not None and guards.awaits_client(saga):
         times += restore.missing_client_times(draft)
     else:
-        if state is RUNNING and not _timeout_reported(draft) and not restore.awaits_operator(draft):
+        if state is RUNNING and not (draft.dead_letters.reasons and _timeout_is_suspended(draft)):
             times.append(saga.deadline_time)
         if saga.client is not None:
             times += client_driven.timeout_times(draft)
@@ -307,8 +316,9 @@ def _due_time(draft: Draft) -> Instant | None:
         times.append(Instant(max(draft.at.now, timers[DEADLINE][0][0]) + OVERDUE_US))
         if state is SagaState.COMPENSATING:
             times += grace_ends(draft)
-    for intent in draft.rows(timers[RETRY]) if RETRY in timers else ():
-        if intent.next_attempt_time is not None and not intent.by_client and not waits_for_calls(draft, intent):
-            times.append(intent.next_attempt_time)
-            break
+    if RETRY in timers:
+        for intent in draft.rows(timers[RETRY]):
+            if intent.next_attempt_time is not None and not intent.by_client and not waits_for_calls(draft, intent):
+                times.append(intent.next_attempt_time)
+                break
     return min(times) if times else None

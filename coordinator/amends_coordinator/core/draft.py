@@ -19,6 +19,7 @@ from amends_coordinator.core.model.plan import ForEachPlan, Payloads, StepPlan
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
     LAST_ATTEMPTS_KEPT,
+    NO_LETTERS,
     RECOVERY_FORMAT,
     Attempt,
     DeadLetter,
@@ -28,6 +29,7 @@ from amends_coordinator.core.model.saga import (
 )
 from amends_coordinator.core.model.states import (
     ACTION,
+    ENDS,
     PENDING,
     DeadLetterReason,
     Direction,
@@ -40,7 +42,7 @@ from amends_coordinator.core.model.step_sets import ascending
 from amends_coordinator.core.transitions import IntentMove, SagaMove, move_intent, move_saga
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.client import AddedStep, ClientPlan, ClientSession
@@ -51,6 +53,8 @@ if TYPE_CHECKING:
 INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.LATE_REPORT})
 """Dead letters that block no call."""
 
+_ATTEMPTS_KEPT = FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT
+
 
 class IntentChanges(TypedDict, total=False):
     """The fields of `Intent` that a decision may change."""
@@ -58,7 +62,6 @@ class IntentChanges(TypedDict, total=False):
     state: IntentState
     attempt: int
     attempts: tuple[Attempt, ...]
-    attempts_left_out: Mapping[str, int]
     next_attempt_time: Instant | None
     unsettled: bool
     refusals: int
@@ -96,15 +99,16 @@ class Draft(SagaView):
     intents and dead letters of `saga` are stale until `finished`; use those of the draft instead.
     """
 
+    _steps: tuple[AddedStep, ...] = ()
+    _progressed = False
+
     def __init__(self, saga: Saga, at: EventContext) -> None:
         SagaView.__init__(self, saga)
         self.at = at
         self._before = saga
-        self._steps: tuple[AddedStep, ...] = ()
         self._announced: dict[IntentKey, None] = {}
         self._letters_changed: dict[DeadLetterId, DeadLetter] = {}
         self._effects: list[Effect] = []
-        self._progressed = False
 
     @property
     def payloads(self) -> Payloads:
@@ -139,9 +143,7 @@ class Draft(SagaView):
     def put(self, intent: Intent, **changes: Unpack[IntentChanges]) -> Intent:
         """Add or update an intent and return the new row."""
         key = intent.step, intent.direction
-        if key not in self._unindexed:
-            self._unindexed[key] = self._changed.get(key) or self._find(key)
-        row = self._changed[key] = replace(intent, updated_time=self.at.now, **changes)
+        row = self._changed[key] = self._unindexed[key] = replace(intent, updated_time=self.at.now, **changes)
         return row
 
     def move(self, intent: Intent, move: IntentMove, **changes: Unpack[IntentChanges]) -> Intent:
@@ -157,31 +159,25 @@ class Draft(SagaView):
     def announce(self, intent: Intent, deadline_time: Instant) -> None:
         """Record the next attempt and add the effect that sends it."""
         number = intent.attempt + 1
-        self._progressed = self._progressed or number == 1
-        attempts = (*intent.attempts, Attempt(number=number, node=self.at.node, start_time=self.at.now))
+        if number == 1:
+            self._progressed = True
+        attempt = Attempt(number=number, node=self.at.node, start_time=self.at.now)
         if self.plan.child_call_count and intent.is_child:
-            attempts = (*intent.attempts, replace(attempts[-1], child_id=_next_child_id(self.saga.id, intent)))
-        left_out = intent.attempts_left_out
-        if len(attempts) > FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT:
-            attempts, left_out = _trim_attempts(attempts, left_out)
-        self.put(intent, attempt=number, attempts=attempts, attempts_left_out=left_out, next_attempt_time=None)
-        if intent.by_client:
-            return
-        self._announced[intent.step, intent.direction] = None
-        self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
+            attempt = replace(attempt, child_id=_next_child_id(self.saga.id, intent))
+        if len(intent.attempts) >= _ATTEMPTS_KEPT:
+            intent = _trim_attempts(intent)
+        self.put(intent, attempt=number, attempts=(*intent.attempts, attempt), next_attempt_time=None)
+        if intent.method:  # the client performs an effect
+            self._announced[intent.step, intent.direction] = None
+            self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
 
     def close_attempt(self, intent: Intent, answer: AttemptResult) -> Intent:
         """Record the outcome of the latest attempt."""
-        before, last = intent.attempts[:-1], intent.attempts[-1]
+        *before, last = intent.attempts
         if answer.reason:
             last = replace(last, reason=answer.reason)
-        if last.barrier_missing and answer.outcome is Outcome.UNKNOWN:
-            self.change(unproven=True)
-            self.require_format(RECOVERY_FORMAT)
-        elif last.barrier_missing and answer.outcome is Outcome.SUCCEEDED:
-            self.require_format(RECOVERY_FORMAT)  # the mark stays, because the barrier may have no row for this success
-        elif last.barrier_missing or before:  # the latest attempt inherits the mark, because older ones are dropped
-            last = replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
+        if before or last.barrier_missing:
+            last = self._settle_barrier_mark(last, before, answer.outcome)
         attempts = (
             *before,
             replace(last, end_time=self.at.now, status_code=answer.status_code, outcome=answer.outcome),
@@ -192,6 +188,16 @@ class Draft(SagaView):
         return self.put(
             intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code, error_metadata=metadata
         )
+
+    def _settle_barrier_mark(self, last: Attempt, before: list[Attempt], outcome: Outcome) -> Attempt:
+        if last.barrier_missing and outcome is Outcome.UNKNOWN:
+            self.change(unproven=True)
+            self.require_format(RECOVERY_FORMAT)
+        elif last.barrier_missing and outcome is Outcome.SUCCEEDED:
+            self.require_format(RECOVERY_FORMAT)  # the mark stays, because the barrier may have no row for this success
+        else:  # the latest attempt inherits the mark, because older ones are dropped
+            return replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
+        return last
 
     def move_saga(self, move: SagaMove) -> None:
         self._progressed = True
@@ -236,7 +242,7 @@ class Draft(SagaView):
         self.dead_letters = self.dead_letters.updated([letter])
         self._letters_changed[letter.id] = letter
         if letter.step and letter.direction and (call := self.intent(letter.step, letter.direction)) is not None:
-            self._unindexed.setdefault(call.key, call)
+            self._unindexed[call.key] = call
 
     def open_letters(self, step: StepName, direction: Direction) -> tuple[DeadLetter, ...]:
         """Return the open dead letters that block a call."""
@@ -258,27 +264,24 @@ class Draft(SagaView):
 
     def finished(self, due_time: Instant | None) -> Decision:
         """Return the decision, with the saga's next due time."""
-        before, saga = self._before, self.saga
+        saga, changed = self.saga, self._changed
+        if not (changed or self._letters_changed or self._steps or saga != self._before or due_time != saga.due_time):
+            return Decision(self._before, Records(), tuple(self._effects), changed=False)
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
-        rows_changed = self._changed or self._letters_changed or self._steps or saga != before
-        if not rows_changed and due_time == before.due_time:
-            return Decision(before, Records(), tuple(self._effects), changed=False)
         progress_time = now if self._progressed else saga.progress_time
         if self.plan.sleeps:
             # A saga that only sleeps stores the sleep's end here, so that it does not count as stalled. No column marks
             # it: `Saga.sleep_end_time` and the ledger test `progress_time > updated_time`. `min` clears that mark.
             progress_time = max(now, end) if (end := self._sleep_end_time()) is not None else min(progress_time, now)
-        changed, letters_changed = self._changed, self._letters_changed
-        announced = tuple(map(changed.__getitem__, self._announced))
-        records = Records(tuple(changed.values()), tuple(letters_changed.values()), announced, self._steps)
-        decided = replace(
-            saga,
-            intents=self._stored.updated(changed, self._index, self._unindexed),
-            dead_letters=self.dead_letters,
-            due_time=due_time,
-            updated_time=now,
-            progress_time=progress_time,
-            ended_time=now if saga.state.ended and saga.ended_time is None else saga.ended_time,
+        letters: tuple[DeadLetter, ...] = ()
+        if self.dead_letters is not NO_LETTERS:
+            saga, letters = replace(saga, dead_letters=self.dead_letters), tuple(self._letters_changed.values())
+        if saga.state in ENDS and saga.ended_time is None:
+            saga = replace(saga, ended_time=now)
+        intents = self._stored.updated(changed, self._index, self._unindexed)
+        decided = replace(saga, intents=intents, due_time=due_time, updated_time=now, progress_time=progress_time)
+        records = Records(
+            tuple(changed.values()), letters, tuple(map(changed.__getitem__, self._announced)), self._steps
         )
         return Decision(decided, records, tuple(self._effects), changed=True)
 
@@ -303,12 +306,9 @@ def _next_child_id(parent: SagaId, call: Intent) -> SagaId:
     return derived_id(parent, call.step if call.direction is ACTION else f"{call.step}-undo", call.attempt + 1)
 
 
-def _trim_attempts(
-    attempts: tuple[Attempt, ...], left_out: Mapping[str, int]
-) -> tuple[tuple[Attempt, ...], Mapping[str, int]]:
+def _trim_attempts(intent: Intent) -> Intent:
     """Replace the oldest middle attempt by a count under its status code."""
-    oldest = attempts[FIRST_ATTEMPTS_KEPT]
-    counts = Counter(left_out)
-    counts[oldest.status_code or "NO_ANSWER"] += 1
+    attempts, counts = intent.attempts, Counter(intent.attempts_left_out)
+    counts[attempts[FIRST_ATTEMPTS_KEPT].status_code or "NO_ANSWER"] += 1
     kept = (*attempts[:FIRST_ATTEMPTS_KEPT], *attempts[FIRST_ATTEMPTS_KEPT + 1 :])
-    return kept, MappingProxyType(dict(counts))
+    return replace(intent, attempts=kept, attempts_left_out=MappingProxyType(dict(counts)))

@@ -83,10 +83,11 @@ def forward_calls_in_flight(draft: Draft) -> Iterator[Intent]:
 
 def deadline_of(draft: Draft, step: StepPlan, direction: Direction) -> Instant:
     """Return a new attempt's deadline. Before the point of no return, the saga's deadline caps an action's."""
-    deadline = Instant(draft.at.now + step.call(direction).timeout_us)
-    if direction is ACTION and guards.abort_applies(draft.saga):
-        return min(deadline, draft.saga.deadline_time)
-    return deadline
+    if direction is not ACTION:
+        return Instant(draft.at.now + step.call(direction).timeout_us)
+    deadline = Instant(draft.at.now + step.action.timeout_us)
+    is_capped = deadline > draft.saga.deadline_time and guards.abort_applies(draft.saga)
+    return draft.saga.deadline_time if is_capped else deadline
 
 
 def _start_ready_steps(draft: Draft, graph: StepGraph) -> bool:
@@ -97,7 +98,8 @@ def _start_ready_steps(draft: Draft, graph: StepGraph) -> bool:
         first = unstarted & -unstarted
         step, after, later = graph.nodes[first.bit_length() - 1]
         if done & after == after:
-            _start_step(draft, step)
+            pass_point_of_no_return(draft, step)
+            draft.announce(new_intent(draft, step, ACTION), deadline_of(draft, step, ACTION))
         unstarted &= ~(first | later)
     return done & graph.members == graph.members
 
@@ -106,8 +108,3 @@ def pass_point_of_no_return(draft: Draft, step: StepPlan) -> None:
     """Set the point of no return if the saga has reached a step that cannot be undone."""
     if step.kind in _IRREVERSIBLE and draft.saga.state is RUNNING:
         draft.change(point_of_no_return_passed=True)
-
-
-def _start_step(draft: Draft, step: StepPlan) -> None:
-    pass_point_of_no_return(draft, step)
-    draft.announce(new_intent(draft, step, ACTION), deadline_of(draft, step, ACTION))

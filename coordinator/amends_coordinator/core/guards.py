@@ -6,6 +6,7 @@ violation. Call them through the module, as in `guards.is_proof(...)`, so that t
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.states import (
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 REFUSALS = frozenset({Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT})
+_OUTCOMES = frozenset({IntentState.SUCCEEDED, IntentState.REJECTED, IntentState.RESOLVED})
+_method = attrgetter("method")
 
 
 def sleep_has_ended(end_time: Instant, now: Instant) -> bool:
@@ -293,7 +296,7 @@ def accepts_steps(saga: Saga, now: Instant) -> bool:
 
 def has_outcome(action: Intent | None) -> bool:
     """Whether a client's step is settled, which a commit requires (S3)."""
-    return action is not None and action.state in (IntentState.SUCCEEDED, IntentState.REJECTED, IntentState.RESOLVED)
+    return action is not None and action.state in _OUTCOMES
 
 
 def client_handles_rejection(saga: Saga, action: Intent | None) -> bool:
@@ -304,7 +307,7 @@ def client_handles_rejection(saga: Saga, action: Intent | None) -> bool:
 
 def client_awaits_call(pending: Iterable[Intent]) -> bool:
     """Whether the coordinator is executing a step, which suspends the idle timeout."""
-    return any(not intent.by_client for intent in pending)
+    return any(map(_method, pending))  # an effect has no method
 
 
 def idle_since_handover(session: ClientSession, handover_time: Instant, now: Instant) -> Instant:

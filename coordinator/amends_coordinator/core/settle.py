@@ -12,12 +12,20 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.barrier import is_beyond_barrier, record_instances
+from amends_coordinator.core.barrier import attempts_at, is_beyond_barrier
 from amends_coordinator.core.budget import Charge, backoff_us, charge, sent_us, stalled
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan, UnreadableResponseError
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT, Failure, Intent
-from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
+from amends_coordinator.core.model.states import (
+    ACTION,
+    DeadLetterReason,
+    Direction,
+    IntentState,
+    OnUnknown,
+    Outcome,
+    StepKind,
+)
 from amends_coordinator.core.transitions import IntentMove
 
 if TYPE_CHECKING:
@@ -57,12 +65,13 @@ def doubt_changed_barrier(draft: Draft, step: StepPlan, intent: Intent, answer: 
 def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: AttemptResult) -> Failure | None:
     """Apply an action's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
-        aborts = answer.abort_reason is not None and guards.soft_abort_applies(draft.plan, step)
-        if isinstance(step.form, PollPlan) and not aborts and not step.form.is_done(answer.response or b""):
-            return _poll_again(draft, step, step.form, intent, answer)
+        if type(step.form) is PollPlan:
+            aborts = answer.abort_reason is not None and guards.soft_abort_applies(draft.plan, step)
+            if not aborts and not step.form.is_done(answer.response or b""):
+                return _poll_again(draft, step, step.form, intent, answer)
         return _action_succeeded(draft, step, intent, answer)
     if answer.outcome is Outcome.UNKNOWN and step.lookup is not None:
-        intent = draft.put(intent, attempts=record_instances(step, intent, answer.instances).attempts)
+        intent = draft.put(intent, attempts=attempts_at(step, intent, answer.instances))
     if answer.outcome is not Outcome.NOT_SENT and answer.status_code in step.action.already_done_codes:
         # An effect exists. The lookup tells whether it is ours; if not, this was a refusal.
         draft.move(intent, IntentMove.GIVEN_UP)
@@ -234,7 +243,7 @@ def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: At
 
 def new_intent(draft: Draft, step: StepPlan, direction: Direction, state: IntentState = IntentState.PENDING) -> Intent:
     now = draft.at.now
-    method = step.call(direction).method
+    method = (step.action if direction is ACTION else step.call(direction)).method
     return Intent(step=step.name, direction=direction, method=method, state=state, created_time=now, updated_time=now)
 
 
@@ -270,7 +279,7 @@ def action_of(draft: Draft, step: StepPlan) -> Intent:
 
 
 def _action_succeeded(draft: Draft, step: StepPlan, action: Intent, answer: AttemptResult) -> Failure | None:
-    attempts = record_instances(step, action, answer.instances).attempts
+    attempts = attempts_at(step, action, answer.instances)
     draft.move(action, IntentMove.ANSWERED_OK, response=answer.response, unsettled=False, attempts=attempts)
     if answer.abort_reason is None:
         return None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -33,14 +34,15 @@ from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.builders import rename_sources
 from amends_coordinator.definitions.compiled import CompiledDefinition, calls_of, has_type
 from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
-from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.validation.registration import resolve, version_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from google.protobuf.any_pb2 import Any as AnyMessage
+    from google.protobuf.descriptor import Descriptor
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
+    from google.protobuf.message import Message
 
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Saga
@@ -75,16 +77,16 @@ class RequestedSteps:
         self._definition = empty_definition("template")
         self._steps = self._definition.on_compensated if role is StepRole.ON_COMPENSATED else self._definition.steps
         self._steps.extend(steps)
-        self._literals = [
-            (index, direction, call.request.literals)
-            for index, step in enumerate(self._steps)
-            for direction, call in calls_of(step)
-            if call.request.HasField("literals")
-        ]
-        if role is not StepRole.COMMIT:
-            self._steps[0].name = TEMPLATE_STEP
-            for _, call in calls_of(self._steps[0]):
-                rename_sources(call.request, self._names[0], TEMPLATE_STEP)
+        self._literals: list[tuple[int, Direction, AnyMessage]] = []
+        for index, step in enumerate(self._steps):
+            if role is not StepRole.COMMIT:
+                step.name = TEMPLATE_STEP
+            for direction, call in calls_of(step):
+                request = call.request
+                if request.HasField("literals"):
+                    self._literals.append((index, direction, request.literals))
+                if request.bindings and role is not StepRole.COMMIT:
+                    rename_sources(request, self._names[index], TEMPLATE_STEP)
 
     def shape(self) -> bytes:
         """Return what determines the template, besides descriptors. Of the literals, that is which fields are set."""
@@ -106,7 +108,7 @@ class RequestedSteps:
             else:
                 resolved = resolve(definition, announced=announced, steps_required=False)
         except InvalidDefinitionError as error:
-            faults = (Violation(self._request_path(each.path), each.description) for each in error.faults)
+            faults = (Violation(_request_path(self._role, each.path), each.description) for each in error.faults)
             raise InvalidDefinitionError(tuple(dict.fromkeys(faults))) from None
         for call in _all_calls(resolved):
             call.request.ClearField("literals")
@@ -117,18 +119,25 @@ class RequestedSteps:
         """Return the steps with their literals, or raise `PayloadError`."""
         steps = [AddedStep(name=name, role=self._role, template=template.plan) for name in self._names]
         for index, direction, literals in self._literals:
-            path = self._request_path(f"steps[{index}].{direction.lower()}.request.literals")
+            path = _literals_path(self._role, index, direction)
             request = canonical_request(template, (steps[index].template_step, direction), literals, path=path)
             steps[index] = replace(steps[index], **{_LITERALS[direction]: request})
         return tuple(steps)
 
-    def _request_path(self, path: str) -> str:
-        found = re.fullmatch(r"(?:steps|on_compensated)\[0\]\.(.+)", path)
-        if found is None or self._role is StepRole.COMMIT:
-            return path
-        if self._role is StepRole.EFFECT:
-            return found[1]
-        return {"action.method": "method", "action.request.literals": "request"}.get(found[1], f"options.{found[1]}")
+
+@lru_cache(maxsize=64)
+def _literals_path(role: StepRole, index: int, direction: Direction) -> str:
+    return _request_path(role, f"steps[{index}].{direction.lower()}.request.literals")
+
+
+def _request_path(role: StepRole, path: str) -> str:
+    """Translate a field path of the definition into one of the client's request."""
+    found = re.fullmatch(r"(?:steps|on_compensated)\[0\]\.(.+)", path)
+    if found is None or role is StepRole.COMMIT:
+        return path
+    if role is StepRole.EFFECT:
+        return found[1]
+    return {"action.method": "method", "action.request.literals": "request"}.get(found[1], f"options.{found[1]}")
 
 
 def canonical_request(
@@ -140,12 +149,12 @@ def canonical_request(
     may_be_renamed: bool = False,
 ) -> bytes:
     """Reserialize a call's request so that equal requests have equal bytes. Raises `PayloadError` if it is invalid."""
-    wanted = definition.request_type(*call)
-    kind = definition.schema_of(call[0]).message(wanted)
+    kind, parse = definition.request_parser(*call)
+    wanted = kind.full_name
     if not has_type(kind, payload.TypeName(), payload.value, may_be_renamed=may_be_renamed):
         raise PayloadError(f"expected a {wanted}, got {quote(payload.type_url)}", path=path)
     try:
-        message = message_class(kind).FromString(payload.value)
+        message = parse(payload.value)
     except DecodeError as error:
         raise PayloadError(f"the bytes don't parse as {wanted}; send a message of that type", path=path) from error
     return message.SerializePartialToString(deterministic=True)
@@ -185,8 +194,8 @@ def _is_whole_request(template: CompiledDefinition, step: StepName, literals: by
     """Whether building an action's request would return its canonical literals unchanged."""
     if template.request_template(step, ACTION).bindings:
         return False
-    kind = template.schema.message(template.request_type(step, ACTION))
-    return not payload_form(kind) and message_class(kind).FromString(literals).IsInitialized()
+    kind, parse = template.request_parser(step, ACTION)
+    return not payload_form(kind) and parse(literals).IsInitialized()
 
 
 class ClientDefinition(CompiledDefinition):
@@ -248,6 +257,10 @@ class ClientDefinition(CompiledDefinition):
     def request_type(self, step: StepName, direction: Direction) -> str:
         template, name = self._template(step)
         return template.request_type(name, direction)
+
+    def request_parser(self, step: StepName, direction: Direction) -> tuple[Descriptor, Callable[[bytes], Message]]:
+        template, name = self._template(step)
+        return template.request_parser(name, direction)
 
     def response_type(self, step: StepName, direction: Direction) -> str:
         template, name = self._template(step)

@@ -77,6 +77,7 @@ class CompiledDefinition:
         self._parsers: dict[tuple[StepName, Direction], Callable[[bytes], bool]] = {
             key: partial(_parses, message_class(messages.response).FromString) for key, messages in self._types.items()
         }
+        self._request_parsers = {key: message_class(types.request).FromString for key, types in self._types.items()}
         self._parse_input = message_class(schema.message(definition.input_type)).FromString
         scope = BindingScope(
             ledger_name=ledger_name,
@@ -125,6 +126,11 @@ class CompiledDefinition:
     def request_template(self, step: StepName, direction: Direction) -> pb.MessageTemplate:
         """Return how a call's request is built. The caller must not change it."""
         return self._requests[step, direction][0]
+
+    def request_parser(self, step: StepName, direction: Direction) -> tuple[Descriptor, Callable[[bytes], Message]]:
+        """Return the type of a call's request, and its parser."""
+        key = declared_name(step), direction
+        return self._types[key].request, self._request_parsers[key]
 
     def builder_like(
         self, original: StepName, direction: Direction, *, step: StepName, request: pb.MessageTemplate

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
-from amends_coordinator.core.model.layered_map import LayeredMap
+from amends_coordinator.core.model.layered_map import FlatMap
 from amends_coordinator.core.model.saga import IndexedIntents
 from tests.support.core.sagas import saga_of, step
 from tests.verification.model.histories import History
@@ -70,7 +70,7 @@ def test_index_of_a_parent_equals_a_rebuilt_one_after_every_transition(seeds):
 
 
 def test_every_version_of_a_layered_map_equals_a_dict():
-    versions = [(LayeredMap(), {})]
+    versions = [(FlatMap(), {})]
     for number in range(1, 400):
         layered, plain = versions[-1 if number % 7 else number // 2]
         changes = {number: number, number // 3: -number}

@@ -47,35 +47,33 @@ class OutageIndex:
     def __init__(self, original: OutageIndex | None = None) -> None:
         self.by_targets: dict[StepName, dict[Targets, StepSet]] = {} if original is None else original.by_targets
         self.answered_times: dict[Scope, int] = {} if original is None else original.answered_times.copy()
-        self.silent: Timelines[Scope] = Timelines(None if original is None else original.silent)
+        self.silent: Timelines[Scope] = Timelines() if original is None else original.silent.copy()
 
-    def update(self, view: SagaRows, step: StepPlan, old: Intent | None, new: Intent) -> None:
-        """Replace what the index knows of `old`."""
+    def update(self, view: SagaRows, step: StepPlan, call: Intent) -> None:
+        """Replace what the index knows of a call."""
         group, member = view.plan.place(step)
-        if new.direction is Direction.COMPENSATION:
-            self._update_compensation(view, step, (group,) if group else (), new)
-        elif new.direction is ACTION and (old is None or old.participant != new.participant):
-            moved = {each: rest for each, steps in self.by_targets.get(group, {}).items() if (rest := steps & ~member)}
-            targets = targets_of(step, new)
-            moved[targets] = moved.get(targets, 0) | member
-            self.by_targets = {**self.by_targets, group: moved}
+        if call.direction is Direction.COMPENSATION:
+            self._update_compensation(view, step, (group,) if group else (), call)
+        elif call.direction is ACTION:
+            known, targets = self.by_targets.get(group, {}), targets_of(step, call)
+            if not known.get(targets, 0) & member:
+                moved = {each: rest for each, steps in known.items() if (rest := steps & ~member)}
+                moved[targets] = moved.get(targets, 0) | member
+                self.by_targets = {**self.by_targets, group: moved}
 
     def _update_compensation(self, view: SagaRows, step: StepPlan, fan_out: tuple[Scope, ...], call: Intent) -> None:
         """A call that cannot start speaks for its service. One that hangs speaks only for its method."""
-        targets, entry = targets_of(step, view.intent(step.name, ACTION)), (call.created_time, call.key)
-        for scope in (*fan_out, *targets):
-            self.silent.discard(scope, entry)
-            if call.state in _ANSWERED:  # such a row never changes again
+        targets = targets_of(step, view.intent(step.name, ACTION))
+        silent: tuple[Scope, ...] = ()
+        if call.state in _ANSWERED:  # such a row never changes again
+            for scope in (*fan_out, *targets):
                 self.answered_times[scope] = max(call.updated_time, self.answered_times.get(scope, call.updated_time))
-        if call.state is PENDING and is_stalled(view.plan, call):
+        elif call.state is PENDING and is_stalled(view.plan, call):
             silent = (*fan_out, *targets[:1])
         elif call.state is IntentState.PARKED and unanswered(call) and _spent_its_budget(view, call):
             did_not_start = bool(call.attempts) and call.attempts[-1].outcome is Outcome.NOT_SENT
             silent = (*fan_out, *(targets[:1] if did_not_start else targets[1:]))
-        else:
-            return
-        for scope in silent:
-            self.silent.add(scope, entry)
+        self.silent.put(call.key, [(scope, call.created_time) for scope in silent])
 
 
 def targets_of(step: StepPlan, action: Intent | None) -> Targets:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 _QUEUED, _WAITING, _SUCCEEDED = IntentState.QUEUED, IntentState.WAITING, IntentState.SUCCEEDED
 _RUNNING = frozenset({PENDING, _WAITING, IntentState.UNKNOWN})
+_TIMED = frozenset({PENDING, _WAITING})
 _BEFORE_ALL = -(1 << 63)
 
 
@@ -39,7 +40,7 @@ class Timer(FastStrEnum):
     BLOCKED_CHILD = "those of them whose child needs an operator"
 
 
-RETRY, DEADLINE, KEY_EXPIRY, SIGNAL = Timer.RETRY, Timer.DEADLINE, Timer.KEY_EXPIRY, Timer.SIGNAL
+RETRY, DEADLINE, KEY_EXPIRY, EFFECT, SIGNAL = Timer.RETRY, Timer.DEADLINE, Timer.KEY_EXPIRY, Timer.EFFECT, Timer.SIGNAL
 
 
 class ItemProgress(Struct, frozen=True):
@@ -69,7 +70,7 @@ class ItemProgress(Struct, frozen=True):
 NO_ITEMS = ItemProgress()
 
 
-class SagaIndex:
+class SagaIndex(Struct):
     """Only the `SagaView` that made an index changes it. Other views make a copy.
 
     Attributes:
@@ -81,35 +82,29 @@ class SagaIndex:
         rollback: Set once a rule of the rollback has asked for it.
     """
 
-    __slots__ = ("created", "done", "idle", "items", "rollback", "settled", "timers")
+    timers: Timelines[Timer]
+    created: StepSet = 0
+    done: StepSet = 0
+    settled: StepSet = 0
+    idle: StepSet = 0
+    items: dict[StepName, ItemProgress] = {}
+    rollback: RollbackIndex | None = None
 
-    def __init__(self, original: SagaIndex | None = None) -> None:
-        self.created: StepSet = 0 if original is None else original.created
-        self.done: StepSet = 0 if original is None else original.done
-        self.settled: StepSet = 0 if original is None else original.settled
-        self.idle: StepSet = 0 if original is None else original.idle
-        self.items: dict[StepName, ItemProgress] = {} if original is None else original.items
-        self.timers: Timelines[Timer] = Timelines(None if original is None else original.timers)
-        self.rollback: RollbackIndex | None = (
-            None if original is None or original.rollback is None else RollbackIndex(original.rollback)
-        )
+    def copy(self) -> SagaIndex:
+        return replace(self, timers=self.timers.copy(), rollback=self.rollback and RollbackIndex(self.rollback))
 
-    def update(self, view: SagaRows, key: IntentKey, old: Intent | None, new: Intent) -> None:
-        """Replace what the index knows of `old`."""
-        step = view.plan.by_name[new.step]
-        if old is not None and (old.state is PENDING or old.state is _WAITING):
-            for timer, time in _timers(step, old):
-                self.timers.discard(timer, (time, key))
-        if new.state is PENDING or new.state is _WAITING:
-            for timer, time in _timers(step, new):
-                self.timers.add(timer, (time, key))
-        if new.direction is ACTION and (old is None or old.state is not new.state):
-            if step.item_of is None:
-                self._update_step(view, step, new)
-            else:
-                self._update_item(view, step, new)
-        if self.rollback is not None:
-            self.rollback.update(view, step, old, new)
+    def update(self, view: SagaRows, changed: dict[IntentKey, Intent]) -> None:
+        """Replace what the index knows of some intents."""
+        for key, intent in changed.items():
+            step = view.plan.by_name[intent.step]
+            self.timers.put(key, _timers(step, intent) if intent.state in _TIMED else ())
+            if intent.direction is ACTION:
+                if step.item_of is None:
+                    self._update_step(view, step, intent)
+                else:
+                    self._update_item(view, step, intent)
+            if self.rollback is not None:
+                self.rollback.update(view, step, intent)
 
     def _update_step(self, view: SagaRows, step: StepPlan, action: Intent) -> None:
         member = 1 << view.plan.position(step.name)
@@ -117,24 +112,25 @@ class SagaIndex:
         if action.state is not PENDING and is_done(view.plan, action):  # no transition leaves such a state
             self.done |= member
         if view.saga.client is not None:
-            self.settled = with_member(self.settled, member, guards.has_outcome(action))
+            self.settled = self.settled | member if guards.has_outcome(action) else self.settled & ~member
         elif view.plan.has_flow:
             self.idle = with_member(self.idle, member, self._is_idle(step, action))
 
     def _update_item(self, view: SagaRows, item: StepPlan, action: Intent) -> None:
         name, member = view.plan.place(item)
-        group, state = view.plan.by_name[name], action.state
-        items = self.items.get(group.name, NO_ITEMS)
+        items, state = self.items.get(name, NO_ITEMS), action.state
+        if state in _RUNNING and items.running & member:
+            return
         items = replace(
-            _with_ended_item(items, item, action) if item.best_effort else items,
+            _with_ended_item(items, item, action) if item.best_effort and not items.done & member else items,
             started=with_member(items.started, member, state is not _QUEUED),
             running=with_member(items.running, member, state in _RUNNING),
             done=with_member(items.done, member, is_done(view.plan, action)),
             responded=with_member(items.responded, member, action.response is not None and not action.bypassed),
         )
-        self.items = {**self.items, group.name: items}
-        if (whole := view.intent(group.name, ACTION)) is not None:
-            self._update_step(view, group, whole)
+        self.items = {**self.items, name: items}
+        if (whole := view.intent(name, ACTION)) is not None:
+            self._update_step(view, view.plan.by_name[name], whole)
 
     def _is_idle(self, step: StepPlan, action: Intent) -> bool:
         if action.state is not _WAITING or not isinstance(step.form, ForEachPlan):
@@ -164,7 +160,7 @@ def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
     call = step.action if intent.direction is ACTION else step.call(intent.direction)
     if not intent.method:
         is_closed = bool(intent.attempts) and intent.attempts[-1].end_time is not None
-        timers.append((Timer.EFFECT, _BEFORE_ALL if is_closed else intent.attempt_start_time + call.timeout_us))
+        timers.append((EFFECT, _BEFORE_ALL if is_closed else intent.attempt_start_time + call.timeout_us))
     elif retry_time is None:
         timers.append((DEADLINE, intent.attempt_start_time + call.timeout_us))
     if retry_time is not None:

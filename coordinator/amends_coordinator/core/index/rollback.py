@@ -116,22 +116,17 @@ class RollbackIndex:
         self.items: dict[StepName, UndoSets] = {} if original is None else original.items.copy()
         self.left_count: int = 0 if original is None else original.left_count
         self.full: StepSet = 0 if original is None else original.full
-        self.calls: Timelines[Calls] = Timelines(None if original is None else original.calls)
+        self.calls: Timelines[Calls] = Timelines() if original is None else original.calls.copy()
         self.outages: OutageIndex | None = (
             None if original is None or original.outages is None else OutageIndex(original.outages)
         )
 
-    def update(self, view: SagaRows, step: StepPlan, old: Intent | None, new: Intent) -> None:
-        """Replace what the index knows of `old`."""
+    def update(self, view: SagaRows, step: StepPlan, call: Intent) -> None:
+        """Replace what the index knows of a call."""
         plan = view.plan
-        if old is not None and old.state is PENDING:
-            for name, time in _lists(plan, old):
-                self.calls.discard(name, (time, old.key))
-        if new.state is PENDING:
-            for name, time in _lists(plan, new):
-                self.calls.add(name, (time, new.key))
+        self.calls.put(call.key, _lists(plan, call) if call.state is PENDING else ())
         if self.outages is not None:
-            self.outages.update(view, step, old, new)
+            self.outages.update(view, step, call)
         if step.name in self.items or step.name in plan.on_compensated_names:
             return  # a fan-out with items owes nothing itself
         group, member = plan.place(step)

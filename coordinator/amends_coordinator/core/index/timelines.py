@@ -5,6 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
+from msgspec import Struct
+
 from amends_coordinator.core.model.saga import IntentKey
 
 if TYPE_CHECKING:
@@ -15,14 +17,20 @@ N = TypeVar("N")
 Entry: TypeAlias = tuple[int, IntentKey]
 
 
-class Timelines(Generic[N]):
-    """A copy shares each list with its original until it changes that list. An empty list is removed."""
+class Timelines(Struct, Generic[N]):
+    """A copy shares each list with its original until it changes that list. An empty list is removed.
 
-    __slots__ = ("_shared", "lists")
+    Attributes:
+        places: The lists that hold each call, with its time in them.
+        shared: The lists of the original.
+    """
 
-    def __init__(self, original: Timelines[N] | None = None) -> None:
-        self._shared: dict[N, list[Entry]] = {} if original is None else original.lists
-        self.lists: dict[N, list[Entry]] = self._shared.copy()
+    lists: dict[N, list[Entry]] = {}
+    places: dict[IntentKey, Sequence[tuple[N, int]]] = {}
+    shared: dict[N, list[Entry]] = {}
+
+    def copy(self) -> Timelines[N]:
+        return Timelines(self.lists.copy(), self.places.copy(), self.lists)
 
     def entries(self, name: N) -> Sequence[Entry]:
         """Return a list, earliest first. It is valid until the next change."""
@@ -33,20 +41,26 @@ class Timelines(Generic[N]):
         entries = self.lists.get(name)
         return [key for _, key in entries[: bisect_left(entries, (time + 1,))]] if entries else []
 
-    def add(self, name: N, entry: Entry) -> None:
-        entries = self.lists.get(name)
-        if entries is None:
-            self.lists[name] = [entry]
-            return
-        if entries is self._shared.get(name):
-            entries = self.lists[name] = self.lists[name].copy()
-        insort(entries, entry)
+    def put(self, key: IntentKey, places: Sequence[tuple[N, int]]) -> None:
+        """Put a call into exactly these lists."""
+        lists = self.lists
+        if key in self.places:
+            for name, time in self.places.pop(key):
+                if len(lists[name]) == 1:
+                    del lists[name]
+                else:
+                    entries = self._own(name)
+                    del entries[bisect_left(entries, (time, key))]
+        if places:
+            self.places[key] = places
+            for name, time in places:
+                if name in lists:
+                    insort(self._own(name), (time, key))
+                else:
+                    lists[name] = [(time, key)]
 
-    def discard(self, name: N, entry: Entry) -> None:
-        entries = self.lists.get(name)
-        if entries == [entry]:
-            del self.lists[name]
-        elif entries and (at := bisect_left(entries, entry)) < len(entries) and entries[at] == entry:
-            if entries is self._shared.get(name):
-                entries = self.lists[name] = self.lists[name].copy()
-            del entries[at]
+    def _own(self, name: N) -> list[Entry]:
+        entries = self.lists[name]
+        if entries is self.shared.get(name):
+            entries = self.lists[name] = entries.copy()
+        return entries

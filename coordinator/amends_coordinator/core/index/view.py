@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from itertools import chain
+from operator import itemgetter
+from typing import TYPE_CHECKING
 
 from amends_coordinator.core.index.outages import OutageIndex
 from amends_coordinator.core.index.progress import SagaIndex
 from amends_coordinator.core.index.rollback import RollbackIndex
-from amends_coordinator.core.model.saga import IndexedDeadLetters, IndexedIntents
+from amends_coordinator.core.index.timelines import Timelines
+from amends_coordinator.core.model.saga import NO_LETTERS, IndexedDeadLetters, IndexedIntents
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -18,23 +21,27 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent, IntentKey, Saga
     from amends_coordinator.core.model.states import Direction
 
+_key_of_entry = itemgetter(1)
+
 
 class SagaView:
     """One version of a saga. `Draft` adds the changes of a decision to it. The saga itself never changes."""
 
+    dead_letters: IndexedDeadLetters = NO_LETTERS
+
     def __init__(self, saga: Saga) -> None:
         self.plan: Plan = saga.plan
         self.saga = saga
-        self.dead_letters = IndexedDeadLetters.of(saga.dead_letters)
+        if saga.dead_letters:
+            self.dead_letters = IndexedDeadLetters.of(saga.dead_letters)
         stored = self._stored = IndexedIntents.of(saga.intents)
-        self._find = stored.by_key.find
         self._changed: dict[IntentKey, Intent] = {}
-        self._index = cast("SagaIndex | None", stored.cached_index)
+        self._index: SagaIndex | None = stored.cached_index
         self._unindexed = stored.unindexed.copy()
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
         key = step, direction
-        return self._changed.get(key) or self._find(key)
+        return self._changed.get(key) or self._stored.by_key.find(key)
 
     @property
     def intents(self) -> tuple[Intent, ...]:
@@ -51,20 +58,19 @@ class SagaView:
 
     def rows(self, *lists: Iterable[Entry]) -> Iterator[Intent]:
         """Yield the intents of some of the index's lists. The caller must not change an intent meanwhile."""
-        return (self._row(key) for entries in lists for _, key in entries)
+        return map(self._row, map(_key_of_entry, chain(*lists)))
 
     @property
     def index(self) -> SagaIndex:
         """The index of the current intents. Read this property again after a change."""
         index = self._index
         if index is None:
-            index, self._unindexed = SagaIndex(), dict.fromkeys([*self._stored.by_key, *self._changed])
+            index, self._unindexed = SagaIndex(Timelines()), self._stored.by_key.with_changes(self._changed)
         elif not self._unindexed:
             return index
         elif index is self._stored.cached_index:
-            index = SagaIndex(index)
-        for key, old in self._unindexed.items():
-            index.update(self, key, old, self._changed.get(key) or self._stored.by_key[key])
+            index = index.copy()
+        index.update(self, self._unindexed)
         self._index, self._unindexed = index, {}
         return index
 
@@ -76,8 +82,8 @@ class SagaView:
             return index.rollback
         rollback = RollbackIndex()
         for intent in self.intents:
-            rollback.update(self, self.plan.by_name[intent.step], None, intent)
-        self._index = SagaIndex(index)
+            rollback.update(self, self.plan.by_name[intent.step], intent)
+        self._index = index.copy()
         self._index.rollback = rollback
         return rollback
 
@@ -87,8 +93,8 @@ class SagaView:
         if (outages := self.rollback.outages) is None:
             outages = OutageIndex()
             for intent in self.intents:
-                outages.update(self, self.plan.by_name[intent.step], None, intent)
-            self._index = SagaIndex(self.index)
+                outages.update(self, self.plan.by_name[intent.step], intent)
+            self._index = self.index.copy()
             self.rollback.outages = outages
         return outages
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, TypeAlias
 
 from msgspec import Struct
 
 from amends_coordinator.core.model.ids import Instant, NodeId, StepName
-from amends_coordinator.core.model.layered_map import LayeredMap
+from amends_coordinator.core.model.layered_map import FlatMap, GrowingMap
 from amends_coordinator.core.model.plan import Plan, StepGraph, StepPlan
 from amends_coordinator.core.model.states import FastStrEnum, Outcome, StepKind
 from amends_coordinator.core.model.step_sets import StepSet, ascending
@@ -28,6 +28,8 @@ TEMPLATE_STEP = StepName("step")
 
 MAX_STEPS = 2_000
 """Keeps a compensated saga, without its payloads, within one default gRPC message. Commit steps do not count."""
+
+_CACHED_INSTANCES = 32
 
 
 class ClientSession(Struct, frozen=True, kw_only=True):
@@ -91,7 +93,16 @@ class AddedStep(Struct, frozen=True, kw_only=True):
         return self.name if self.role is StepRole.COMMIT else TEMPLATE_STEP
 
     def to_plan(self) -> StepPlan:
-        """Instantiate the template. An effect is an action without a method, whose response is the report."""
+        """Return the step's plan. Sagas usually repeat their step names, so they share these plans."""
+        instances, key = self.template.instances, (self.name, self.role, self.effect_timeout_us)
+        if (step := instances.get(key)) is None:
+            if len(instances) >= _CACHED_INSTANCES:
+                instances.clear()
+            step = instances[key] = self._instantiate()
+        return step
+
+    def _instantiate(self) -> StepPlan:
+        """An effect is an action without a method, whose response is the report."""
         step = self.template.by_name[self.template_step]
         if self.role is StepRole.CALL:
             return replace(step, name=self.name, response_read=True)
@@ -117,13 +128,13 @@ class ClientPlan(Plan):
         placed: By position, each step with the steps that it depends on. Those include the ones of every earlier step.
     """
 
-    added: LayeredMap[StepName, AddedStep] = field(default_factory=LayeredMap[StepName, AddedStep], hash=False)
+    added: GrowingMap[StepName, AddedStep] = field(default_factory=FlatMap[StepName, AddedStep], hash=False)
     commit_steps: tuple[StepPlan, ...] = ()
     frontier: StepSet = 0
-    placed: LayeredMap[int, tuple[StepPlan, StepSet]] = field(
-        default_factory=LayeredMap[int, tuple[StepPlan, StepSet]], compare=False
+    placed: GrowingMap[int, tuple[StepPlan, StepSet]] = field(
+        default_factory=FlatMap[int, tuple[StepPlan, StepSet]], compare=False
     )
-    index: LayeredMap[StepName, StepPlan] = field(default_factory=LayeredMap[StepName, StepPlan], compare=False)
+    index: GrowingMap[StepName, StepPlan] = field(default_factory=FlatMap[StepName, StepPlan], compare=False)
 
     @cached_property
     def by_name(self) -> Mapping[StepName, StepPlan]:
@@ -148,7 +159,7 @@ class ClientPlan(Plan):
 
     @cached_property
     def graph(self) -> StepGraph:
-        return StepGraph.of(self.commit_steps, self.position)
+        return StepGraph.of(self.commit_steps, self.position) if self.commit_steps else _NO_STEPS
 
     def position(self, name: StepName) -> int:
         return self.index.position(name)
@@ -160,7 +171,7 @@ class ClientPlan(Plan):
         return self.placed[steps.bit_length() - 1][1] if steps else 0
 
     def names(self, steps: StepSet) -> tuple[StepName, ...]:
-        return tuple(self.step_at(position).name for position in ascending(steps))
+        return tuple([self.placed[position][0].name for position in ascending(steps)]) if steps else ()
 
     def extended(self, new: Iterable[AddedStep]) -> ClientPlan:
         """Return the plan with more steps, given in the order of their positions."""
@@ -168,32 +179,50 @@ class ClientPlan(Plan):
         index: dict[StepName, StepPlan] = {}
         positions: dict[StepName, int] = {}
         placed: dict[int, tuple[StepPlan, StepSet]] = {}
-        frontier, ancestors = self.frontier, self.placed[len(self.placed) - 1][1] if self.placed else 0
         steps: list[StepPlan] = []
-        on_compensated = self.on_compensated
-        for position, each in enumerate(new, start=len(self.placed)):
+        commit_steps, on_compensated, frontier = self.commit_steps, self.on_compensated, self.frontier
+        position = len(self.placed)
+        ancestors = self.placed[position - 1][1] if position else 0
+        for each in new:
             step = each.to_plan()
             if each.role is StepRole.ON_COMPENSATED:
                 step = replace(step, after=tuple(last.name for last in on_compensated[-1:]))
                 on_compensated += (step,)
             else:
                 steps.append(step)
+                if each.role is StepRole.COMMIT:
+                    commit_steps += (step,)
+                else:
+                    frontier |= 1 << position
             for name in each.settled:
-                ancestors |= 1 << (positions[name] if name in positions else self.position(name))
-            added[each.name], index[each.name], placed[position] = each, step, (step, ancestors)
-            positions[each.name] = position
-            if each.role in (StepRole.CALL, StepRole.EFFECT):
-                frontier |= 1 << position
-        return replace(
-            self,
+                ancestors |= 1 << (positions[name] if name in positions else self.index.position(name))
+            name = each.name
+            added[name], index[name], positions[name], placed[position] = each, step, position, (step, ancestors)
+            position += 1
+        plan = object.__new__(ClientPlan)  # `replace` is slow, and would drop every cached property
+        attributes = vars(plan)
+        attributes.update(
+            vars(self),
             steps=self.steps + tuple(steps),
-            commit_steps=self.commit_steps + tuple(s for s in steps if added[s.name].role is StepRole.COMMIT),
-            on_compensated=on_compensated,
             added=self.added.updated(added),
             frontier=frontier & ~ancestors,
             placed=self.placed.updated(placed),
-            index=self.index.updated(index),
+            index=(by_name := self.index.updated(index)),
+            by_name=by_name,
         )
+        for stale in attributes.keys() - _KEPT_BY_CALLS:
+            del attributes[stale]
+        if commit_steps is self.commit_steps and on_compensated is self.on_compensated:
+            return plan
+        return replace(plan, commit_steps=commit_steps, on_compensated=on_compensated)
+
+
+_NO_STEPS = StepGraph({}, 0, 0)
+
+_KEPT_BY_CALLS = frozenset(
+    {each.name for each in fields(ClientPlan)} | {"by_name", "has_flow", "fan_outs", "sleeps", "forward_only", "graph"}
+)
+"""The fields of a `ClientPlan`, and the cached properties that are still valid after a call or an effect is added."""
 
 
 class Resume(Struct, frozen=True):

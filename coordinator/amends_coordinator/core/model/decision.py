@@ -18,7 +18,7 @@ from amends_coordinator.core.model.effects import (
     WakeAt,
 )
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
+from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga, key_of
 from amends_coordinator.core.model.states import Direction
 
 
@@ -45,11 +45,13 @@ class Decision(Struct, frozen=True):
 
     def with_announced(self, announced: Sequence[Intent]) -> Decision:
         """Return a copy whose announced intents are replaced, in both the saga and the records."""
-        rows, records = {(intent.step, intent.direction): intent for intent in announced}, self.records
-        saga = replace(self.saga, intents=IndexedIntents.of(self.saga.intents).updated(rows))
-        changed = tuple([rows.get((each.step, each.direction), each) for each in records.intents])
+        intents = IndexedIntents.of(self.saga.intents).updated(
+            dict(zip(map(key_of, announced), announced, strict=True))
+        )
+        records = self.records
+        changed = tuple(map(intents.by_key.__getitem__, map(key_of, records.intents)))
         records = Records(changed, records.dead_letters, tuple(announced), records.steps)
-        return Decision(saga, records, self.effects, self.changed)
+        return Decision(replace(self.saga, intents=intents), records, self.effects, self.changed)
 
     def followed_by(self, second: Decision) -> Decision:
         """Merge in the decision that handled a binding failure of this one. `second` wins on conflicts."""

@@ -1,65 +1,72 @@
-"""An immutable mapping whose updated copies share most of their entries."""
+"""Immutable mappings that stay cheap to update as they grow. Every map begins as an empty `FlatMap`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, ValuesView
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-MIN_MERGED = 32
-"""A map of up to this many entries has only one layer, and stores no positions."""
-
-_NONE: dict[Any, Any] = {}
+MAX_FLAT = 32
+"""The most entries of a `FlatMap`."""
 
 
-class LayeredMap(Mapping[K, V]):
-    """Keeps its keys in insertion order, like a dict, and never removes one.
+class FlatMap(dict[K, V]):
+    """A map that is small enough to copy for each update. Callers must not change it."""
 
-    An update copies only the layer of recent entries. That layer is merged into the older one when it reaches about the
-    square root of the map's size, so an update of the largest saga takes a few microseconds.
-    """
+    __slots__ = ()
 
-    __slots__ = ("_older", "_older_positions", "_recent", "_recent_positions", "size")
+    if TYPE_CHECKING:
 
-    def __init__(self) -> None:
-        self._older: dict[K, V] = _NONE
-        self._recent: dict[K, V] = _NONE
-        self._older_positions: dict[K, int] = _NONE
-        self._recent_positions: dict[K, int] = _NONE
-        self.size = 0
+        def find(self, key: K) -> V | None: ...
+    else:
+        find = dict.get
 
-    def updated(self, changes: dict[K, V]) -> LayeredMap[K, V]:
+    def updated(self, changes: dict[K, V]) -> GrowingMap[K, V]:
         """Return a copy with entries replaced or appended."""
-        result = object.__new__(type(self))
-        recent = self._recent | changes
-        if not self._older:
-            result.size, result._recent_positions = len(recent), _NONE
-            if result.size <= MIN_MERGED:
-                result._older, result._older_positions, result._recent = _NONE, _NONE, recent
-            else:
-                positions = {key: at for at, key in enumerate(recent)}
-                result._older, result._older_positions, result._recent = recent, positions, _NONE
-            return result
-        older, older_positions, positions, size = self._older, self._older_positions, self._recent_positions, self.size
-        for key in changes:
-            if key not in positions and key not in older:
-                if size == self.size:
-                    positions = positions.copy()
-                positions[key] = size
-                size += 1
-        result.size = size
-        if len(recent) ** 2 > 4 * len(older):
-            result._older, result._older_positions = older | recent, older_positions | positions
-            result._recent = result._recent_positions = _NONE
-        else:
-            result._older, result._older_positions = older, older_positions
-            result._recent, result._recent_positions = recent, positions
-        return result
+        entries = self | changes
+        if len(entries) <= MAX_FLAT:
+            return FlatMap(entries)
+        return LayeredMap(entries, {key: at for at, key in enumerate(entries)}, {}, {})
 
     def with_changes(self, changes: dict[K, V]) -> dict[K, V]:
         """Return all entries in a new dict."""
+        return self | changes
+
+    def position(self, key: K) -> int:
+        """Return how many keys were inserted before this one, which must exist."""
+        return [*self].index(key)
+
+
+class LayeredMap(Mapping[K, V]):
+    """A large map with the methods of `FlatMap`. It keeps its keys in insertion order, and never removes one.
+
+    An update copies only the layer of recent entries. That layer is merged into the older one when it reaches about the
+    square root of the map's size, so an update of the largest saga takes a few microseconds. Each key's position is
+    stored with the layer that added the key.
+    """
+
+    __slots__ = ("_older", "_older_positions", "_recent", "_recent_positions")
+
+    def __init__(
+        self, older: dict[K, V], older_positions: dict[K, int], recent: dict[K, V], recent_positions: dict[K, int]
+    ) -> None:
+        self._older, self._older_positions = older, older_positions
+        self._recent, self._recent_positions = recent, recent_positions
+
+    def updated(self, changes: dict[K, V]) -> GrowingMap[K, V]:
+        older, recent, positions = self._older, self._recent | changes, self._recent_positions
+        for key in changes:
+            if key not in positions and key not in older:
+                if positions is self._recent_positions:
+                    positions = positions.copy()
+                positions[key] = len(older) + len(positions)
+        if len(recent) ** 2 > 4 * len(older):
+            return LayeredMap(older | recent, self._older_positions | positions, {}, {})
+        return LayeredMap(older, self._older_positions, recent, positions)
+
+    def with_changes(self, changes: dict[K, V]) -> dict[K, V]:
         return {**self._older, **self._recent, **changes}
 
     def find(self, key: K) -> V | None:
@@ -68,9 +75,6 @@ class LayeredMap(Mapping[K, V]):
         return self._older.get(key) if found is None else found
 
     def position(self, key: K) -> int:
-        """Return how many keys were inserted before this one, which must exist."""
-        if not self._older:
-            return [*self._recent].index(key)
         found = self._recent_positions.get(key)
         return self._older_positions[key] if found is None else found
 
@@ -87,10 +91,13 @@ class LayeredMap(Mapping[K, V]):
         return iter(self._merged())
 
     def __len__(self) -> int:
-        return self.size
+        return len(self._older) + len(self._recent_positions)
 
     def __repr__(self) -> str:
         return repr(self._merged())
 
     def _merged(self) -> dict[K, V]:
-        return self._older | self._recent if self._older else self._recent
+        return self._older | self._recent
+
+
+GrowingMap: TypeAlias = FlatMap[K, V] | LayeredMap[K, V]

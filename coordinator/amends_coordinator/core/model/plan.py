@@ -448,6 +448,11 @@ class Plan:
         return _StepIndex((*self.steps, *self.on_compensated))
 
     @cached_property
+    def instances(self) -> dict[tuple[StepName, str, int], StepPlan]:
+        """The steps that `AddedStep.to_plan` recently made from this template."""
+        return {}
+
+    @cached_property
     def _positions(self) -> dict[StepName, int]:
         return {name: position for position, name in enumerate(self.by_name)}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Generic, TypeVar, cast, overload
 
-from amends_coordinator.core.model.layered_map import LayeredMap
+from amends_coordinator.core.model.layered_map import GrowingMap
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -15,7 +15,7 @@ class Rows(Sequence[V], Generic[K, V]):
     """Rows in the order of their creation. They equal a tuple of the same rows."""
 
     __slots__ = ("by_key",)
-    by_key: LayeredMap[K, V]
+    by_key: GrowingMap[K, V]
 
     def __iter__(self) -> Iterator[V]:
         return iter(self.by_key.values())
@@ -24,7 +24,7 @@ class Rows(Sequence[V], Generic[K, V]):
         return reversed(tuple(self))
 
     def __len__(self) -> int:
-        return self.by_key.size
+        return len(self.by_key)
 
     @overload
     def __getitem__(self, index: int) -> V: ...

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, Metadata, NodeId, SagaId, StepName
-from amends_coordinator.core.model.layered_map import LayeredMap
+from amends_coordinator.core.model.layered_map import FlatMap, GrowingMap
 from amends_coordinator.core.model.plan import CHILD_PREFIX, Payloads
 from amends_coordinator.core.model.rows import Rows
 from amends_coordinator.core.model.states import (
@@ -25,7 +26,7 @@ from amends_coordinator.core.model.states import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.links import Links
@@ -66,6 +67,10 @@ IntentKey: TypeAlias = tuple[StepName, Direction]
 
 Route: TypeAlias = tuple[str, str, bool]
 """The participant and the service of a pending intent, and whether it is unsettled. An effect has no service."""
+
+
+key_of: Callable[[Intent], IntentKey] = attrgetter("step", "direction")
+"""Returns `Intent.key`, and runs no Python code."""
 
 
 def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> IdempotencyKey:
@@ -225,67 +230,62 @@ class DeadLetter(Struct, frozen=True, kw_only=True):
     """The `ErrorInfo.reason` of the parked call's last attempt."""
 
 
+_NO_ROWS: dict[IntentKey, Intent] = {}
+
+
 class IndexedIntents(Rows[IntentKey, Intent]):
     """A saga's intents. Callers must not change the attributes.
 
     Attributes:
-        pending: The keys of the pending intents, with their positions.
+        pending: The route of each pending intent.
         routes: How many pending intents have each route.
         payload_bytes: The size of all requests and responses.
         cached_index: The `core.index.SagaIndex` that the last decision used, if any.
-        unindexed: The keys that changed since that index, with the rows that it saw.
+        unindexed: The intents that changed since that index.
     """
 
     __slots__ = ("cached_index", "payload_bytes", "pending", "routes", "unindexed")
 
     def __init__(self) -> None:
-        self.by_key = LayeredMap()
-        self.pending: dict[IntentKey, int] = {}
+        self.by_key = FlatMap()
+        self.pending: dict[IntentKey, Route] = {}
         self.routes: dict[Route, int] = {}
         self.payload_bytes = 0
-        self.cached_index: object = None
-        self.unindexed: dict[IntentKey, Intent | None] = {}
+        self.cached_index: Any = None  # Any: the model does not import the index
+        self.unindexed: dict[IntentKey, Intent] = {}
 
     @staticmethod
     def of(intents: Sequence[Intent]) -> IndexedIntents:
         if type(intents) is IndexedIntents:
             return intents
-        return _NO_INTENTS.updated({intent.key: intent for intent in intents}) if intents else _NO_INTENTS
+        return _NO_INTENTS.updated({key_of(intent): intent for intent in intents}) if intents else _NO_INTENTS
 
     def updated(
-        self,
-        changed: dict[IntentKey, Intent],
-        index: object = None,
-        unindexed: dict[IntentKey, Intent | None] | None = None,
+        self, changed: dict[IntentKey, Intent], index: object = None, unindexed: dict[IntentKey, Intent] = _NO_ROWS
     ) -> IndexedIntents:
         """Return a copy with intents replaced or appended. Without an `index`, the cached one is kept."""
         result: IndexedIntents = object.__new__(IndexedIntents)
-        by_key = result.by_key = self.by_key.updated(changed)
-        find, pending, routes, size = self.by_key.find, self.pending, self.routes.copy(), self.payload_bytes
+        pending = result.pending = self.pending.copy()
+        routes = result.routes = self.routes.copy()
+        size = self.payload_bytes
         for key, new in changed.items():
-            old = find(key)
-            size += len(new.request) + len(new.response or b"")
-            if old is not None:
-                size -= len(old.request) + len(old.response or b"")
-                if old.state is PENDING:
-                    route = old.participant, old.method.partition("/")[0], old.unsettled
-                    routes[route] -= 1
-                    if not routes[route]:
+            size += len(new.request) + len(new.response) if new.response else len(new.request)
+            if old := self.by_key.find(key):
+                size -= len(old.request) + len(old.response) if old.response else len(old.request)
+                if route := pending.pop(key, None):
+                    if routes[route] == 1:
                         del routes[route]
-            if is_pending := new.state is PENDING:
-                route = new.participant, new.method.partition("/")[0], new.unsettled
-                routes[route] = routes.get(route, 0) + 1
-            if is_pending is not (key in pending):
-                if pending is self.pending:
-                    pending = pending.copy()
-                if is_pending:
-                    pending[key] = by_key.position(key)
-                else:
-                    del pending[key]
-        if index is None and (index := self.cached_index) is not None:
-            unindexed = {key: find(key) for key in changed if key not in self.unindexed} | self.unindexed
-        result.pending, result.routes, result.payload_bytes = pending, routes, size
-        result.cached_index, result.unindexed = index, {} if index is None else unindexed or {}
+                    else:
+                        routes[route] -= 1
+            if new.state is PENDING:
+                route = pending[key] = new.participant, new.method.partition("/")[0], new.unsettled
+                routes[route] = routes[route] + 1 if route in routes else 1
+        if index is None:
+            index = self.cached_index
+            unindexed = _NO_ROWS if index is None else self.unindexed | changed
+        result.by_key = self.by_key.updated(changed)
+        result.payload_bytes = size
+        result.cached_index, result.unindexed = index, unindexed
         return result
 
 
@@ -295,16 +295,16 @@ class IndexedDeadLetters(Rows[DeadLetterId, DeadLetter]):
     __slots__ = ("_open", "open_count", "reasons")
 
     def __init__(self) -> None:
-        self.by_key = LayeredMap()
+        self.by_key = FlatMap()
         self.open_count = 0
         self.reasons: frozenset[DeadLetterReason] = frozenset()
-        self._open: LayeredMap[tuple[StepName | None, Direction | None], tuple[DeadLetter, ...]] = LayeredMap()
+        self._open: GrowingMap[tuple[StepName | None, Direction | None], tuple[DeadLetter, ...]] = FlatMap()
 
     @staticmethod
     def of(letters: Sequence[DeadLetter]) -> IndexedDeadLetters:
         if type(letters) is IndexedDeadLetters:
             return letters
-        return _NO_LETTERS.updated(letters) if letters else _NO_LETTERS
+        return NO_LETTERS.updated(letters) if letters else NO_LETTERS
 
     def open_for(self, step: StepName | None, direction: Direction | None) -> tuple[DeadLetter, ...]:
         """Return the open dead letters of a call, oldest first."""
@@ -329,7 +329,7 @@ class IndexedDeadLetters(Rows[DeadLetterId, DeadLetter]):
         return result
 
 
-_NO_INTENTS, _NO_LETTERS = IndexedIntents(), IndexedDeadLetters()
+_NO_INTENTS, NO_LETTERS = IndexedIntents(), IndexedDeadLetters()
 
 
 class Saga(Struct, frozen=True, kw_only=True, weakref=True):
@@ -398,7 +398,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     def pending(self) -> Iterable[Intent]:
         if type(self.intents) is IndexedIntents:
             pending, rows = self.intents.pending, self.intents.by_key
-            return (rows[key] for key in sorted(pending, key=pending.__getitem__))
+            return (rows[key] for key in sorted(pending, key=rows.position))
         return [intent for intent in self.intents if intent.state is PENDING]
 
     @property
@@ -435,4 +435,4 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
         """Whether any dead letter is open."""
         if type(self.dead_letters) is IndexedDeadLetters:
             return self.dead_letters.open_count > 0
-        return any(letter.closed_time is None for letter in self.dead_letters)
+        return bool(self.dead_letters) and any(letter.closed_time is None for letter in self.dead_letters)

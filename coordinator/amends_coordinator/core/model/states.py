@@ -23,10 +23,10 @@ class SagaState(FastStrEnum):
     @property
     def ended(self) -> bool:
         """Whether the state is final (S8)."""
-        return self in _ENDS
+        return self in ENDS
 
 
-_ENDS = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED})
+ENDS = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED})
 
 
 class IntentState(FastStrEnum):

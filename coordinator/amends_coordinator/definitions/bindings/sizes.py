@@ -69,6 +69,8 @@ class TemplateSize:
 
     def request_bytes(self, saga: Saga, step: StepName, *, measure: bool) -> int:
         """Return the size of one step's message."""
+        if not self.copy_count:
+            return self.literal_bytes
         return self.shared_bytes(saga, measure=measure) + self.own_bytes(saga, (step,), measure=measure)
 
 

@@ -67,6 +67,7 @@ class Schema:
         self._file_of: dict[str, str] = {}
         self.pool = DescriptorPool()
         self._loaded: dict[str, None] = {}
+        self._messages: dict[str, Descriptor] = {}
         for files in sets:
             for file in files.file:
                 self._index(file)
@@ -75,11 +76,13 @@ class Schema:
 
     def message(self, full_name: str) -> Descriptor:
         """Return a message type by its full name."""
-        self._load(full_name, what="message type")
-        try:
-            return self.pool.FindMessageTypeByName(full_name)
-        except KeyError as error:
-            raise DescriptorError(f"{quote(full_name)} is not a message type") from error
+        if full_name not in self._messages:
+            self._load(full_name, what="message type")
+            try:
+                self._messages[full_name] = self.pool.FindMessageTypeByName(full_name)
+            except KeyError as error:
+                raise DescriptorError(f"{quote(full_name)} is not a message type") from error
+        return self._messages[full_name]
 
     def method(self, full_name: str) -> MethodDescriptor:
         """Return the method named "package.Service/Method"."""
