@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import secrets
 import time
+from functools import partial
 from uuid import UUID
 
 from amends_coordinator.core.model.ids import Instant, SagaId
@@ -27,23 +28,20 @@ class SystemClock:
     passed for the participants.
     """
 
+    elapsed_s = staticmethod(partial(time.clock_gettime, _ELAPSED_CLOCK))
+    fraction = staticmethod(random.random)
+
     def __init__(self) -> None:
         self._offset_us = 0  # the last reading less the slowed elapsed time; it never decreases
 
     def now(self) -> Instant:
-        offset_us = self._offset_us
         # Read the wall clock first. In the other order a pause between the reads would be counted twice.
-        wall_us, slowed_us = time.time_ns() // 1_000, int(time.clock_gettime(_ELAPSED_CLOCK) * _SLEW_US_PER_S)
-        if wall_us - slowed_us < offset_us:
-            return Instant(offset_us + slowed_us)
-        self._offset_us = wall_us - slowed_us
+        wall_us = time.time_ns() // 1_000
+        offset_us = wall_us - int(time.clock_gettime(_ELAPSED_CLOCK) * _SLEW_US_PER_S)
+        if offset_us < self._offset_us:
+            return Instant(wall_us + self._offset_us - offset_us)
+        self._offset_us = offset_us
         return Instant(wall_us)
-
-    def elapsed_s(self) -> float:
-        return time.clock_gettime(_ELAPSED_CLOCK)
-
-    def fraction(self) -> float:
-        return random.random()
 
 
 class SystemIds:

@@ -12,7 +12,7 @@ outline.
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, TypeGuard
 
 from cachetools import LRUCache
@@ -98,8 +98,9 @@ class ClientRunner:
         )
         if plan.on_dead_letter is not None:
             saga = with_links(saga, None)
+        decision = decide(saga, Started(at))
         new = NewSaga(
-            saga=decide(saga, Started(at)).saga,
+            saga=decision.saga,
             start_token=self._ids.token(),
             owner=at.node,
             input_hash=input_hash(b""),
@@ -110,7 +111,7 @@ class ClientRunner:
             started = await self._context.ledger.start(new)
             if started.started:
                 self._context.telemetry.saga_started(started.stored.saga)
-                await self._supervisor.adopt(started.stored, is_admitted=False)
+                await self._supervisor.adopt(started.stored, is_admitted=False, effects=decision.effects)
                 if (driver := self._supervisor.driver(saga.id)) is not None:
                     driver.expect_request()
         finally:
@@ -161,15 +162,12 @@ class ClientRunner:
         if until(stored.saga) or timeout_s <= 0 or self._supervisor.stopping:
             return stored
         size_bytes = stored.saga.payload_bytes
-        with self._watch_hub.subscribe(saga_id, until) as subscription:
-            subscription.reloads = True
+        with self._watch_hub.subscribe(saga_id, until, reloads=True) as subscription:
             subscription.offer(stored)
-            if (driver := self._supervisor.driver(saga_id)) is not None and driver.version > stored.version:
+            if (driver := self._supervisor.driver(saga_id)) is not None and driver.stored.version > stored.version:
                 subscription.offer(driver.stored)
             del stored, driver
-            with suppress(TimeoutError, StoppingError):
-                async with asyncio.timeout(timeout_s):
-                    await subscription.newer_than(0)
+            await subscription.until(asyncio.get_running_loop().time() + timeout_s)
             if subscription.latest is not None:
                 return subscription.latest
         async with self._queued_calls:
@@ -184,7 +182,7 @@ class ClientRunner:
         if (driver := self._supervisor.driver(saga_id)) is None:
             return None
         saga = _client_driven(saga_id, driver.stored).saga
-        if self._context.memory.must_not_grow(saga_id) and not is_loaded and self._defers(request, saga):
+        if self._context.memory.must_not_grow(driver.share) and not is_loaded and self._defers(request, saga):
             return None
         return await driver.submit(request)
 

@@ -22,16 +22,14 @@ from amends_coordinator.engine.starter import Starter
 from amends_coordinator.engine.watch import WatchHub
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+    from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.registry.routing import VersionRouter
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports import ledger as ledgers
     from amends_coordinator.ports.clock import Clock, Ids
-    from amends_coordinator.ports.engine import BuildRequest, StartRequest
+    from amends_coordinator.ports.engine import BuildRequest
     from amends_coordinator.ports.participants import Directory, Participants
     from amends_coordinator.ports.telemetry import Telemetry
 
@@ -80,13 +78,12 @@ class Engine:
             quotas=self._quotas,
             relatives=Relatives(self._context, catalog, self, self.commands),
             probation=Probation(on_cleared=self._quota_freed),
-            on_write=self._saga_written,
-            on_unload=self._saga_unloaded,
             on_fenced=self._node_fenced,
         )
         self._context.holds.on_placed = self._supervisor.withdraw_held_calls
         self._watch_hub = WatchHub(self._context, self._supervisor)
         self._sweeper = Sweeper(self._context, self._supervisor, self._quotas)
+        self._supervisor.on_write, self._supervisor.on_unload = self._watch_hub.publish, self._sweeper.on_slots_freed
         self._context.memory.on_large_room = self._sweeper.sweep_soon
         self.membership = Membership(self._context, on_orphans=self._sweeper.on_orphans)
         self._heartbeats: asyncio.Task[None] | None = None
@@ -98,6 +95,7 @@ class Engine:
             quotas=self._quotas,
             sweeper=self._sweeper,
         )
+        self.start, self.wait, self.watch = self._starts.start, self._watch_hub.wait, self._watch_hub.watch
         self._retention = Retention(self._context, on_purge=self._supervisor.evict_ended)
         self.clients = ClientRunner(
             self._context, ids=ids, catalog=catalog, supervisor=self._supervisor, watch_hub=self._watch_hub
@@ -161,19 +159,8 @@ class Engine:
             self._heartbeats.cancel()
             await asyncio.gather(self._heartbeats, return_exceptions=True)
 
-    async def start(self, request: StartRequest) -> ledgers.Started:
-        return await self._starts.start(request)
-
     async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes:
         return await build_payload(self._context, self._catalog.compiled(definition), request, self._ids.saga_id())
-
-    async def wait(
-        self, saga_id: SagaId, *, timeout_s: float, step: StepName | None = None
-    ) -> ledgers.StoredSaga | None:
-        return await self._watch_hub.wait(saga_id, timeout_s=timeout_s, step=step)
-
-    def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[ledgers.StoredSaga]:
-        return self._watch_hub.watch(saga_id, known_version=known_version)
 
     def request_reload(self, saga_id: SagaId) -> None:
         """Notify the driver, or else the sweeper, that a command has written a saga."""
@@ -182,14 +169,6 @@ class Engine:
 
     def _quota_freed(self) -> None:
         self._sweeper.sweep_soon()
-
-    def _saga_written(self, stored: ledgers.StoredSaga) -> None:
-        self._context.memory.update(stored.saga)
-        self._supervisor.probation.written(stored)
-        self._watch_hub.publish(stored)
-
-    def _saga_unloaded(self) -> None:
-        self._sweeper.on_slots_freed()
 
     def _node_fenced(self, error: ledgers.NodeFencedError) -> None:
         self._sweeper.fail(error)

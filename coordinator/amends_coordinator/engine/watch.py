@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, NamedTuple
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, Self, TypeAlias
 
 from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.states import IntentState, SagaState
@@ -21,7 +22,7 @@ from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError,
 from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Generator
+    from collections.abc import AsyncGenerator, Callable
 
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.engine.execution.driver import DriverContext
@@ -41,25 +42,39 @@ class Subscription:
     """One reader's view of a saga. Only the latest version is kept, so a slow reader holds one saga in memory.
 
     With `takes_outlines`, a version may lack large payloads, as from `Ledger.load_outline`. With `reloads`, the
-    reader can load the saga again, so a large version that it does not wait for is not kept.
+    reader can load the saga again, so a large version that it does not wait for is not kept. It receives versions
+    while its `with` block runs.
     """
 
-    def __init__(self, wakes: Callable[[Saga], bool], *, takes_outlines: bool) -> None:
+    def __init__(
+        self, table: _Table, saga_id: SagaId, wakes: Callable[[Saga], bool], *, takes_outlines: bool, reloads: bool
+    ) -> None:
         self.latest: StoredSaga | None = None
         self.version = 0
         self.takes_outlines = takes_outlines
-        self.reloads = False
+        self.reloads = reloads
         self.is_sending = False
         self.wakes = wakes
+        self._table, self._saga_id = table, saga_id
         self._error: Exception | None = None
-        self._changed = asyncio.Event()
+        self._changed: asyncio.Future[None] | None = None
+
+    def __enter__(self) -> Self:
+        self._table.setdefault(self._saga_id, {})[self] = None
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        subscriptions = self._table[self._saga_id]
+        del subscriptions[self]
+        if not subscriptions:
+            del self._table[self._saga_id]
 
     def offer(self, stored: StoredSaga) -> None:
         """Keep `stored` if it is newer. Versions may arrive in any order."""
         if stored.version > self.version and (self.takes_outlines or not stored.omitted_bytes):
             self.latest, self.version = stored, stored.version
             if self.wakes(stored.saga):
-                self._changed.set()
+                self._wake()
             elif self.reloads and stored.saga.payload_bytes > LARGE_BYTES:
                 self.latest = None  # a saga that leaves memory must not stay there for its waiters
 
@@ -70,16 +85,38 @@ class Subscription:
 
     def fail(self, error: Exception) -> None:
         self._error = error
-        self._changed.set()
+        self._wake()
+
+    def _time_out(self) -> None:
+        self.fail(self._error or TimeoutError())
+
+    def _wake(self) -> None:
+        if self._changed is not None and not self._changed.done():
+            self._changed.set_result(None)
 
     async def newer_than(self, version: int) -> StoredSaga:
         """Wait for a higher version that satisfies `wakes`, or raise the error passed to `fail`."""
         while self._error is None:
             if self.latest is not None and self.version > version and self.wakes(self.latest.saga):
                 return self.latest
-            self._changed.clear()
-            await self._changed.wait()
+            self._changed = asyncio.get_running_loop().create_future()
+            await self._changed
         raise self._error
+
+    async def until(self, deadline_s: float) -> StoredSaga | None:
+        """Like `newer_than(0)`, but return None at this time of the loop's clock, or when the node stops."""
+        timer = asyncio.get_running_loop().call_at(deadline_s, self._time_out)
+        try:
+            return await self.newer_than(0)
+        except (TimeoutError, StoppingError):
+            self._error = None  # its traceback would keep this subscription and its saga in a reference cycle
+            return None
+        finally:
+            timer.cancel()
+
+
+_Table: TypeAlias = dict[SagaId, dict[Subscription, None]]
+"""The subscriptions of each saga. They are ordered, so that rehearsals repeat."""
 
 
 class _Sent(NamedTuple):
@@ -103,7 +140,7 @@ class WatchHub:
     def __init__(self, context: DriverContext, supervisor: Supervisor) -> None:
         self._context = context
         self._supervisor = supervisor
-        self._subscriptions: dict[SagaId, dict[Subscription, None]] = {}  # ordered, so rehearsals repeat
+        self._subscriptions: _Table = {}
         self._watcher_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poll_task: asyncio.Task[None] | None = None
@@ -113,17 +150,12 @@ class WatchHub:
     async def wait(self, saga_id: SagaId, *, timeout_s: float, step: StepName | None = None) -> StoredSaga | None:
         """See `SagaRunner.wait`."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-
-        def ends_wait(saga: Saga) -> bool:
-            return saga.state in WAIT_STATES or (step is not None and saga.result_of(step) is not None)
-
-        with self.subscribe(saga_id, ends_wait, takes_outlines=True) as subscription:
-            subscription.reloads = True
+        ends_wait = has_outcome if step is None else partial(_has_result, step)
+        with self.subscribe(saga_id, ends_wait, takes_outlines=True, reloads=True) as subscription:
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
-            if await self._snapshot(saga_id, subscription, may_lag=True) is not None and not self._stopping:
-                with suppress(TimeoutError, StoppingError):
-                    async with asyncio.timeout_at(deadline_s):
-                        return await subscription.newer_than(0)
+            exists = await self._snapshot(saga_id, subscription, may_lag=True) is not None
+            if exists and not self._stopping and (stored := await subscription.until(deadline_s)) is not None:
+                return stored
             subscription.reloads = False
             if subscription.version and (self._context.ledger.shared or subscription.latest is None):
                 stored = await self._snapshot(saga_id, subscription)
@@ -197,21 +229,13 @@ class WatchHub:
         for saga_id in self._subscriptions:
             self._fail(saga_id, StoppingError("this coordinator is stopping"))
 
-    @contextmanager
     def subscribe(
-        self, saga_id: SagaId, wakes: Callable[[Saga], bool], *, takes_outlines: bool = False
-    ) -> Generator[Subscription]:
-        """Receive the versions of a saga that are written from now on."""
-        subscription = Subscription(wakes, takes_outlines=takes_outlines)
-        subscriptions = self._subscriptions.setdefault(saga_id, {})
-        subscriptions[subscription] = None
-        self._schedule_poll()
-        try:
-            yield subscription
-        finally:
-            del subscriptions[subscription]
-            if not subscriptions:
-                del self._subscriptions[saga_id]
+        self, saga_id: SagaId, wakes: Callable[[Saga], bool], *, takes_outlines: bool = False, reloads: bool = False
+    ) -> Subscription:
+        """Return a subscription to the versions of a saga. The caller enters it at once."""
+        if self._timer is None:
+            self._schedule_poll()
+        return Subscription(self._subscriptions, saga_id, wakes, takes_outlines=takes_outlines, reloads=reloads)
 
     async def _snapshot(
         self, saga_id: SagaId, subscription: Subscription, *, may_lag: bool = False
@@ -230,7 +254,7 @@ class WatchHub:
             subscription.fail(error)
 
     def _schedule_poll(self) -> None:
-        if self._timer is None and self._poll_task is None and self._subscriptions and not self._stopping:
+        if self._timer is None and self._poll_task is None and not self._stopping:
             self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._start_poll)
 
     def _start_poll(self) -> None:
@@ -238,7 +262,8 @@ class WatchHub:
         self._timer = None
         ids = sorted(saga_id for saga_id in self._subscriptions if not self._supervisor.publishes(saga_id))
         if not ids:
-            self._schedule_poll()
+            if self._subscriptions:
+                self._schedule_poll()
             return
         start = bisect_right(ids, self._cursor)
         batch = (ids[start:] + ids[:start])[:POLL_BATCH_SIZE]
@@ -267,9 +292,19 @@ class WatchHub:
 
     def _poll_done(self, task: asyncio.Task[None]) -> None:
         self._poll_task = None
-        self._schedule_poll()
+        if self._subscriptions:
+            self._schedule_poll()
         if not task.cancelled():
             task.result()  # an unexpected error goes to the loop's exception handler
+
+
+def has_outcome(saga: Saga) -> bool:
+    """Whether a wait for the saga is over."""
+    return saga.state in WAIT_STATES
+
+
+def _has_result(step: StepName, saga: Saga) -> bool:
+    return saga.state in WAIT_STATES or saga.result_of(step) is not None
 
 
 def _is_finished(saga: Saga) -> bool:

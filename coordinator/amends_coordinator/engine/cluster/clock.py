@@ -25,16 +25,15 @@ class LedgerClock:
 
     def __init__(self, local: Clock) -> None:
         self._local = local
+        self.elapsed_s, self.fraction = local.elapsed_s, local.fraction
         self._anchor: tuple[int, float, int] | None = None  # a time, its monotonic time, and the lead to lose
 
     def now(self) -> Instant:
-        return self._local.now() if self._anchor is None else _time_at(self._anchor, self._local.elapsed_s())
-
-    def elapsed_s(self) -> float:
-        return self._local.elapsed_s()
-
-    def fraction(self) -> float:
-        return self._local.fraction()
+        if self._anchor is None:
+            return self._local.now()
+        time, time_s, lead_us = self._anchor
+        passed_us = (self.elapsed_s() - time_s) * 1e6
+        return Instant(time + round(max(passed_us * SLEW_RATE, passed_us - lead_us) if lead_us else passed_us))
 
     def synchronize(self, reading: Instant, began_s: float) -> None:
         """Apply a reading that the database took at some point since the monotonic time `began_s`.
@@ -42,15 +41,9 @@ class LedgerClock:
         Raises:
             NodeFencedError: The database's clock went far back. Only a new incarnation can follow it.
         """
-        now_s = self._local.elapsed_s()
-        now = reading if self._anchor is None else max(reading, _time_at(self._anchor, now_s))
+        now = reading if self._anchor is None else max(reading, self.now())
+        now_s = self.elapsed_s()
         lead_us = max(0, now - reading - round((now_s - began_s) * 1e6))
         if lead_us > MAX_SLEW_US:
             raise NodeFencedError(f"the database's clock went back by {lead_us / 1e6:.0f} s, so this node restarts")
         self._anchor = (now, now_s, lead_us)
-
-
-def _time_at(anchor: tuple[int, float, int], now_s: float) -> Instant:
-    time, time_s, lead_us = anchor
-    passed_us = (now_s - time_s) * 1e6
-    return Instant(time + round(max(passed_us * SLEW_RATE, passed_us - lead_us)))

@@ -12,7 +12,7 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import max_queue_wait_us
-from amends_coordinator.engine.execution.quotas import OTHER_CODE, queued_us, quota_name
+from amends_coordinator.engine.execution.quotas import OTHER_CODE, quota_name
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.engine.memory.responses import Route
 from amends_coordinator.ports.participants import FULL
@@ -22,18 +22,20 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable
 
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.ids import SagaId, StepName
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.quotas import QuotaReservation
-    from amends_coordinator.ports.ledger import StoredSaga
+    from amends_coordinator.engine.memory.pools import Share
     from amends_coordinator.ports.ledger.waiting import WaitReason
     from amends_coordinator.ports.participants import CallRequest
 
     CallKey = tuple[StepName, Direction]
+    Answer = AttemptResult | None
 
+_NOT_SENT = Outcome.NOT_SENT
 _QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
 _MEMORY_FULL = "this node's memory for sagas is full; this saga is queued in the ledger"
 _RESPONSES_FULL = (
@@ -45,14 +47,18 @@ _STOPPING = "this node is stopping; the saga's next owner makes the call"
 class Admission:
     """The gate in front of one loaded saga's calls. A call that is not admitted ends as not sent."""
 
-    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "may_queue", "memory_reservations", "reservation")
+    __slots__ = (
+        "_context", "_saga_id", "draining", "may_queue", "memory_reservations", "queued_us", "reservation", "share"
+    )  # fmt: skip
 
-    def __init__(self, stored: StoredSaga, context: DriverContext, reservation: QuotaReservation) -> None:
+    def __init__(self, saga_id: SagaId, context: DriverContext, reservation: QuotaReservation, share: Share) -> None:
         self._context = context
-        self._saga_id = stored.saga.id
-        self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
+        self._saga_id = saga_id
         self.reservation = reservation
+        self.share = share
         self.draining, self.may_queue = False, True
+        self.queued_us: dict[CallKey, int] = {}
+        """How long the retries of an adopted saga were overdue. See `quotas.queued_us`."""
         self.memory_reservations: dict[CallKey, Route] = {}
         """The route of each call that counts in `ResponseLimiter`."""
 
@@ -64,7 +70,7 @@ class Admission:
             timeout_us = min(timeout_us, left_us)
         if not await self._context.responses.acquire(route, key, timeout_us / 1e6):
             message = _RESPONSES_FULL.format(method=intent.method)
-            return AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=FULL)
+            return AttemptResult(outcome=_NOT_SENT, message=message, reason=FULL)
         self.memory_reservations[intent.key] = route
         return None
 
@@ -72,10 +78,6 @@ class Admission:
         """Release the memory that a call reserved for its response. Idempotent."""
         if (route := self.memory_reservations.pop(key, None)) is not None:
             self._context.responses.release(route)
-
-    def record_response(self, key: CallKey, method: str, response: bytes | None) -> None:
-        if response is not None and (len(response) > LARGE_BYTES or key in self.memory_reservations):
-            self._context.responses.record(method, len(response))
 
     def withdraw(self, key: CallKey) -> None:
         """End a call as not sent if it still waits for memory or a slot."""
@@ -99,55 +101,73 @@ class Admission:
     @property
     def must_yield(self) -> bool:
         """Whether the node is stopping, or other sagas wait for a slot or memory that this one holds."""
-        return self.draining or self.reservation.blocks_others or self._context.memory.should_evict(self._saga_id)
+        return self.draining or self.reservation.blocks_others or self._context.memory.should_evict(self.share)
 
     def hold_queue(self, saga: Saga) -> WaitReason | None:
         """Return the queue of the hold that alone blocks the saga, if any."""
         return self._context.holds.queue_of(saga) if self._context.holds.active else None
 
-    def waits_for(self, saga: Saga, names: tuple[str, ...]) -> WaitReason | None:
+    def waits_for(self, saga: Saga, names: tuple[str, ...], size_bytes: int) -> WaitReason | None:
         """Return the queue to store as `Write.waits_for`."""
         if saga.links is not None and owes_delivery(SagaView(saga)):
             return None
-        return self.hold_queue(saga) or self.reservation.waits_for(saga, names)
+        if self._context.holds.active and (queue := self._context.holds.queue_of(saga)):
+            return queue
+        return self.reservation.waits_for(saga, names, size_bytes)
 
-    def quota_name(self, request: CallRequest) -> str:
-        names = self.reservation.names
-        if len(names) == 1:
-            return names[0]
-        return quota_name(request.participant, service_of(request.method), self._context.directory)
+    async def attempt(
+        self, saga: Saga, intent: Intent, request: CallRequest, definition: CompiledDefinition, denied: Answer
+    ) -> tuple[AttemptResult, str, bool]:
+        """Send an attempt unless something keeps it back. `denied` is its result if it got no memory.
 
-    def held(self, saga: Saga, request: CallRequest) -> AttemptResult | None:
+        Return its result, the name of its quota, and whether it was held. The time of a held attempt is not charged.
+        """
+        context, reservation = self._context, self.reservation
+        if len(reservation.names) == 1:
+            name = reservation.names[0]
+        else:
+            name = quota_name(request.participant, service_of(request.method), context.directory)
+        answer = denied
+        if context.router is not None:
+            request, mismatch = context.router.route(request, intent.request, definition)
+            if mismatch is not None:
+                answer = denied or mismatch
+                if name.endswith(OTHER_CODE):  # a call that waits throttles only the quota of such calls
+                    reservation.record_answer(name, mismatch)
+        if (context.holds.active or self.share.is_leaving) and (held := self._held(saga, request)):
+            return held, name, True
+        if answer is None and (self.draining or reservation.denied):
+            answer = self._refusal(name)
+        if answer is None:
+            request = request if self.may_queue else request._replace(max_queue_wait_us=0)
+            answer = await context.participants.call(request)
+            reservation.record_answer(name, answer)
+            response, limited = answer.response, self.memory_reservations
+            if response is not None and (len(response) > LARGE_BYTES or (limited and intent.key in limited)):
+                context.responses.record(request.method, len(response))
+        if answer.outcome is _NOT_SENT and (held := self._held(saga, request)):  # a new hold may have withdrawn it
+            return held, name, True
+        return answer, name, False
+
+    def _held(self, saga: Saga, request: CallRequest) -> Answer:
         """Return the result of an attempt that a hold or a lack of memory keeps back at no cost, or None."""
         answer = self._context.holds.answer(saga, request) if self._context.holds.active else None
-        if answer is None and self._context.memory.is_leaving(saga.id):
-            return AttemptResult(outcome=Outcome.NOT_SENT, message=_MEMORY_FULL)
+        if answer is None and self.share.is_leaving:
+            return AttemptResult(outcome=_NOT_SENT, message=_MEMORY_FULL)
         return answer
 
-    def route(
-        self, request: CallRequest, intent: Intent, definition: CompiledDefinition, name: str
-    ) -> tuple[CallRequest, AttemptResult | None]:
-        """See `VersionRouter.route`. A call that waits throttles only the quota of such calls."""
-        if self._context.router is None:
-            return request, None
-        request, mismatch = self._context.router.route(request, intent.request, definition)
-        if mismatch is not None and name.endswith(OTHER_CODE):
-            self.reservation.record_answer(name, mismatch)
-        return request, mismatch
-
-    def refusal(self, name: str) -> AttemptResult | None:
+    def _refusal(self, name: str) -> Answer:
         """Return the result of an attempt that draining or a full quota keeps back, or None if it may be sent."""
         if self.draining and self._context.ledger.shared:
-            return AttemptResult(outcome=Outcome.NOT_SENT, message=_STOPPING)
+            return AttemptResult(outcome=_NOT_SENT, message=_STOPPING)
         if not self.reservation.admits(name):
-            return AttemptResult(outcome=Outcome.NOT_SENT, message=_QUOTA_FULL.format(name=name))
+            return AttemptResult(outcome=_NOT_SENT, message=_QUOTA_FULL.format(name=name))
         return None
 
-    def attempt_context(self, key: CallKey, name: str, answer: AttemptResult, *, interrupted: bool) -> EventContext:
-        """Return the context for the end of an attempt, with the time that it spent in a quota's queue."""
-        at, reservation = self._context.event_context(interrupted=interrupted), self.reservation
-        slot_denied = answer.outcome is Outcome.NOT_SENT and (answer.reason == FULL or name in reservation.denied)
-        if not slot_denied and key not in self._queued_us:
+    def with_queue_time(self, at: EventContext, key: CallKey, name: str, answer: AttemptResult) -> EventContext:
+        """Add the time that an attempt spent in a quota's queue to the context of its end."""
+        slot_denied = answer.outcome is _NOT_SENT and (answer.reason == FULL or name in self.reservation.denied)
+        if not slot_denied and key not in self.queued_us:
             return at
-        waited_us, silent_us = self._queued_us.pop(key, 0), reservation.silent_us(name)
-        return replace(at, queued_us=waited_us, silent_us=silent_us, slot_denied=slot_denied and not interrupted)
+        waited_us, silent_us = self.queued_us.pop(key, 0), self.reservation.silent_us(name)
+        return replace(at, queued_us=waited_us, silent_us=silent_us, slot_denied=slot_denied and not at.interrupted)

@@ -19,7 +19,7 @@ from amends_coordinator.engine.memory.size_limits import SizeLimits
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
-    from amends_coordinator.core.model.ids import NodeId
+    from amends_coordinator.core.model.ids import Instant, NodeId
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.engine.execution.lease import Lease
     from amends_coordinator.engine.registry.routing import VersionRouter
@@ -84,11 +84,15 @@ class DriverContext:
             exempt_until=self.ledger.unlimited_until,
         )
 
-    def event_context(self, *, interrupted: bool = False) -> EventContext:
-        """Return the context for an event that happens now."""
-        grace_us = int(self.settings.abort_grace_s * 1e6)
+    @cached_property
+    def _grace_us(self) -> int:
+        return int(self.settings.abort_grace_s * 1e6)
+
+    def event_context(self, now: Instant | None = None, interrupted: bool = False, /) -> EventContext:
+        """Return the context for an event that happens now. A caller that has just read the clock passes the time."""
+        clock, uptime = self.clock, self.uptime.current
         return EventContext(
-            self.clock.now(), self.node, self.clock.fraction(), grace_us, interrupted, ledger_uptime=self.uptime.current
+            now or clock.now(), self.node, clock.fraction(), self._grace_us, interrupted, ledger_uptime=uptime
         )
 
     def emit(self, decision: Decision, *, before: SagaState) -> None:

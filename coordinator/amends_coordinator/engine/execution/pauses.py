@@ -7,9 +7,11 @@ response sits unread. A forward step of the clock cannot be told from a resumed 
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ports.clock import Clock
 
 SAMPLE_INTERVAL_S = 0.1
@@ -22,31 +24,34 @@ class PauseDetector:
 
     def __init__(self, clock: Clock, *, enabled: bool = True) -> None:
         self._clock = clock
-        self._enabled = enabled
+        self._pause_us = PAUSE_US if enabled else math.inf
         self._sample_time = clock.now()
         self._pause_count = 0
         self._call_count = 0
-        self._sampling = False
+        self._needs_timer = enabled
 
-    def enter(self) -> int:
+    def enter(self, now: Instant) -> int:
         """Register a call and return a token for `exit`."""
         self._call_count += 1
-        if self._enabled and not self._sampling:
-            self._tick()
-        return self._sample()
+        if self._needs_timer:
+            self._needs_timer = False
+            asyncio.get_running_loop().call_later(SAMPLE_INTERVAL_S, self._tick)
+        return self._sample(now)
 
-    def exit(self, token: int) -> bool:
+    def exit(self, token: int, now: Instant) -> bool:
         """Unregister a call and return whether the process was paused during it."""
         self._call_count -= 1
-        return self._enabled and self._sample() != token  # after a pause the call may end before the timer fires
+        return self._sample(now) != token  # after a pause the call may end before the timer fires
 
-    def _sample(self) -> int:
-        previous, self._sample_time = self._sample_time, self._clock.now()
-        self._pause_count += self._sample_time - previous > PAUSE_US
+    def _sample(self, now: Instant) -> int:
+        if now - self._sample_time > self._pause_us:
+            self._pause_count += 1
+        self._sample_time = now
         return self._pause_count
 
     def _tick(self) -> None:
-        self._sample()
-        self._sampling = self._call_count > 0
-        if self._sampling:
+        self._sample(self._clock.now())
+        if self._call_count:
             asyncio.get_running_loop().call_later(SAMPLE_INTERVAL_S, self._tick)
+        else:
+            self._needs_timer = True

@@ -23,7 +23,10 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from amends_coordinator.core.budget import NO_ANSWER_CODES, unanswered
 from amends_coordinator.core.model.saga import IndexedIntents
@@ -36,7 +39,7 @@ from amends_coordinator.ports.ledger import ClaimQuota
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason, quota_queue
 from amends_coordinator.ports.participants import FULL
-from amends_coordinator.sizes import LARGE_BYTES, state_bytes
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -81,9 +84,11 @@ IGNORED_GROWTH_BYTES = 16 << 10
 EARLY_SWEEP_FRACTION = 0.1
 """The fraction of a limit that must be free before an early sweep, which costs a transaction."""
 
+_SUCCEEDED = Outcome.SUCCEEDED
+_queue_of = lru_cache(maxsize=1_024)(quota_queue)  # every write names a queue
 
-@dataclass(slots=True)
-class Quota:
+
+class Quota(Struct):
     """One participant's usage.
 
     Attributes:
@@ -147,14 +152,15 @@ class Quotas:
         return int((self._clock.elapsed_s() - quota.silent_since_s) * 1e6)
 
     def acquire(self, name: str, size_bytes: int = 0) -> bool:
-        """Take a slot, or return False if the quota is full."""
-        quota = self._quota(name)
-        if quota.held >= self._limit(quota):
+        """Take a slot, or return False if the quota is full. An empty quota is never full."""
+        quota = self._quotas.get(name) or self._quota(name)
+        if not quota.held:
+            if not quota.unanswered:
+                quota.silent_since_s = self._clock.elapsed_s()
+        elif quota.held >= self._limit(quota):
             quota.backlogged = True
             self._generation += 1
             return False
-        if not quota.held and not quota.unanswered:
-            quota.silent_since_s = self._clock.elapsed_s()
         quota.held += 1
         quota.held_bytes += size_bytes
         return True
@@ -184,7 +190,7 @@ class Quotas:
 
     def record_answer(self, name: str, answer: AttemptResult) -> None:
         """Shrink or grow a participant's limit after an attempt."""
-        if answer.outcome is not Outcome.SUCCEEDED and not _got_reply(answer):
+        if answer.outcome is not _SUCCEEDED and not _got_reply(answer):
             if answer.reason != FULL and not answer.others_answered:
                 self._unanswered(name)
             return
@@ -203,13 +209,15 @@ class Quotas:
             quota.throttle = min(PROBE_LIMIT, self._normal_limit)
 
     def _limit(self, quota: Quota) -> int:
-        share = self._share(quota.held)
-        limit = min(share, quota.throttle or share)
+        limit = self._share(quota.held)
+        if quota.throttle:
+            limit = min(limit, quota.throttle)
         return min(limit, quota.held) if quota.exceeds_memory else limit
 
     def _share(self, held: int) -> int:
         """Return the limit of a quota with `held` slots. It is half of the node, so two other sagas lower it by one."""
-        return max(1, self._normal_limit - max(0, self.saga_count - held) // 2)
+        others = self.saga_count - held
+        return max(1, self._normal_limit - others // 2) if others > 0 else self._normal_limit
 
     def room(self, *, is_served: Callable[[str], bool]) -> ClaimSlots:
         """Return the free slots for a claim.
@@ -283,23 +291,29 @@ class QuotaReservation:
     def move(self, names: tuple[str, ...], size_bytes: int = 0) -> None:
         """Hold slots at exactly these participants. A saga keeps its slots until it outgrows them."""
         suffix = LARGE_QUOTA if size_bytes > LARGE_BYTES else ""
-        has_outgrown = size_bytes > self._size_bytes * GROWTH_BEFORE_LEAVING + IGNORED_GROWTH_BYTES
-        fits = suffix == self._suffix and not has_outgrown
-        if names == self.names and fits:
+        fits = suffix == self._suffix and size_bytes <= self._size_bytes * GROWTH_BEFORE_LEAVING + IGNORED_GROWTH_BYTES
+        if fits and names == self.names:
             return
-        kept = [name for name in self._held if name in names] if fits else []
-        self._quotas.saga_count -= bool(self._held) and not kept
-        for name in self._held:
+        quotas, held = self._quotas, self._held
+        kept = tuple(filter(names.__contains__, held)) if fits else ()
+        if held and not kept:
+            quotas.saga_count -= 1
+        for name in held:
             if name not in kept:
-                self._quotas.release(name + self._suffix, self._size_bytes)
+                quotas.release(name + self._suffix, self._size_bytes)
         if not kept:
             self._size_bytes, self._suffix = size_bytes, suffix
-        held: list[str] = []
-        denied: list[str] = []
+        self.names, self.denied, held = names, (), kept
         for name in names:
-            (held if name in kept or self._quotas.acquire(name + suffix, self._size_bytes) else denied).append(name)
-        self._quotas.saga_count += bool(held) and not kept
-        self.names, self._held, self.denied = names, tuple(held), tuple(denied)
+            if name in kept:
+                continue
+            if quotas.acquire(name + suffix, self._size_bytes):
+                held += (name,)
+            else:
+                self.denied += (name,)
+        if held and not kept:
+            quotas.saga_count += 1
+        self._held = held
 
     def admits(self, name: str) -> bool:
         """Whether the saga holds a slot at this participant or can take one now."""
@@ -315,23 +329,24 @@ class QuotaReservation:
     @property
     def blocks_others(self) -> bool:
         """Whether other sagas wait for a slot that this one holds."""
-        return any(self._quotas.is_backlogged(name + self._suffix) for name in self.names)
+        for name in self.names:  # noqa: SIM110 - `any` takes twice as long
+            if self._quotas.is_backlogged(name + self._suffix):
+                return True
+        return False
 
-    def waits_for(self, saga: Saga, names: tuple[str, ...]) -> WaitReason | None:
+    def waits_for(self, saga: Saga, names: tuple[str, ...], size_bytes: int = 0) -> WaitReason | None:
         """Return the queue to store as `Write.waits_for`.
 
         A saga with several participants continues at those with free slots. If none has any, it queues for the first.
         Otherwise it would be loaded and unloaded in a loop, delaying other sagas.
         """
-        suffix = LARGE_QUOTA if state_bytes(saga) > LARGE_BYTES else ""
-        is_queued = len(names) == 1 or (
-            names and all(name in self.denied or self._quotas.is_backlogged(name + suffix) for name in names)
-        )
-        if is_queued and waits_only_for_calls(saga):
-            return quota_queue(names[0] + suffix)
-        if len(names) == 1 and waits_while_participant_replies(saga):
-            return quota_queue(names[0] + suffix + SECOND_QUEUE)
-        return None
+        suffix = LARGE_QUOTA if size_bytes > LARGE_BYTES else ""
+        if len(names) == 1:
+            if waits_only_for_calls(saga):
+                return _queue_of(names[0] + suffix)
+            return _queue_of(names[0] + suffix + SECOND_QUEUE) if waits_while_participant_replies(saga) else None
+        is_queued = names and all(name in self.denied or self._quotas.is_backlogged(name + suffix) for name in names)
+        return _queue_of(names[0] + suffix) if is_queued and waits_only_for_calls(saga) else None
 
     @property
     def quotas(self) -> tuple[str, ...]:
@@ -346,7 +361,8 @@ class QuotaReservation:
 
     def release(self) -> None:
         """Release all slots. Idempotent."""
-        self.move(())
+        if self.names:
+            self.move(())
 
 
 def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory) -> tuple[str, ...]:
@@ -360,11 +376,16 @@ def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory
 def pending_quota_names(saga: Saga, directory: Directory | None = None) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls."""
     intents = IndexedIntents.of(saga.intents)
-    routes = intents.routes
-    names = [quota_name(participant, service, directory) for participant, service, _ in routes if service]
-    if len(names) == 1 and all(_waits_for_other_code(intents.by_key[key]) for key in intents.pending):
-        return (names[0] + OTHER_CODE,)
-    return tuple(dict.fromkeys(names) if len(names) > 1 else names)
+    names: list[str] = []
+    for participant, service, _ in intents.routes:
+        if service:
+            names.append(quota_name(participant, service, directory))
+    if len(names) != 1:
+        return tuple(dict.fromkeys(names))
+    for key in intents.pending:
+        if not _waits_for_other_code(intents.by_key[key]):
+            return (names[0],)
+    return (names[0] + OTHER_CODE,)
 
 
 def _waits_for_other_code(call: Intent) -> bool:
@@ -405,5 +426,6 @@ def _first_quota_name(saga: Saga, step: StepPlan, definition: CompiledDefinition
         named = definition.participant(saga, step.name)
     except PayloadError:
         named = ""  # the driver will report the corrupt input
-    serving = directory.serving(service)
-    return quota_name(named or (serving[0] if len(serving) == 1 else ""), service, directory)
+    if not named and len(serving := directory.serving(service)) == 1:
+        named = serving[0]
+    return quota_name(named, service, directory)

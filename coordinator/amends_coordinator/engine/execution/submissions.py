@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct
 
 from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.events import ClientRequested
@@ -14,25 +15,22 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.events import Event
-    from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.memory.pools import Share
     from amends_coordinator.ports.ledger import StoredSaga
 
 
 class Decider(Protocol):
     """The part of `Driver` that serves a request."""
 
-    @property
-    def version(self) -> int: ...
-    @property
-    def stored(self) -> StoredSaga: ...
+    stored: StoredSaga
+
     async def decide(self, event: Event | None) -> None: ...
     async def catch_up(self) -> None: ...
     def exit_if_idle(self) -> None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Submission:
+class Submission(Struct, frozen=True):
     """A client's request that waits for the driver."""
 
     request: ClientRequest
@@ -54,25 +52,25 @@ class Submissions:
         evicted: `IdleSagas` has no room for the saga, so it leaves memory even if it is due soon.
     """
 
-    __slots__ = ("_context", "_saga_id", "evicted", "expects_request")
+    __slots__ = ("_context", "_share", "evicted", "expects_request")
 
-    def __init__(self, context: DriverContext, saga_id: SagaId) -> None:
+    def __init__(self, context: DriverContext, share: Share) -> None:
         self._context = context
-        self._saga_id = saga_id
+        self._share = share
         self.expects_request = self.evicted = False
 
     def lingers(self, driver: Decider) -> bool:
         """Return whether a saga without work stays in memory for its client."""
         if not self.expects_request:
             return False
-        is_kept = self._context.idle_sagas.keep(self._saga_id, partial(self._release, driver))
+        is_kept = self._context.idle_sagas.keep(self._share, partial(self._release, driver))
         self.evicted = not is_kept
         return is_kept
 
     def stop_lingering(self) -> None:
         if self.expects_request:
             self.expects_request = False
-            self._context.idle_sagas.discard(self._saga_id)
+            self._context.idle_sagas.discard(self._share)
 
     async def serve(self, driver: Decider, submission: Submission) -> None:
         """Decide a request and complete its future. Only the task that is deciding may call this."""
@@ -94,13 +92,13 @@ class Submissions:
     async def _decide(self, driver: Decider, request: ClientRequest) -> None:
         """Decide a request. If it writes nothing, check the version, because the driver's copy may be stale."""
         while True:
-            version = driver.version
+            version = driver.stored.version
             try:
                 await driver.decide(ClientRequested(self._context.event_context(), request))
-                if driver.version != version or await self._is_current(driver.stored):
+                if driver.stored.version != version or await self._is_current(driver.stored):
                     return
             except CommandRefusedError:
-                if driver.version == version and await self._is_current(driver.stored):
+                if driver.stored.version == version and await self._is_current(driver.stored):
                     raise
             await driver.catch_up()
 

@@ -17,8 +17,9 @@ from amends_coordinator.core.model.events import Adopted, DriverFailed
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import DamagedPayloadError, DescriptorError, PayloadError
+from amends_coordinator.engine.execution.admission import Admission
 from amends_coordinator.engine.execution.driver import Driver, SagaLostError
-from amends_coordinator.engine.execution.quotas import QuotaReservation, quota_names
+from amends_coordinator.engine.execution.quotas import QuotaReservation, queued_us, quota_names
 from amends_coordinator.ports.ledger import (
     LedgerError,
     NodeFencedError,
@@ -27,7 +28,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     Write,
 )
-from amends_coordinator.sizes import ENDED_SAGA_BYTES, ENDED_SAGA_COUNT, state_bytes
+from amends_coordinator.sizes import ENDED_SAGA_BYTES, ENDED_SAGA_COUNT, added_step_bytes, state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -62,9 +63,12 @@ class Supervisor:
     """Owns the sagas that this node holds in memory.
 
     Args:
+        on_fenced: Called when a write finds this node fenced.
+
+    Attributes:
         on_write: Receives each durable version that a driver writes or loads.
         on_unload: Called when a driver has exited.
-        on_fenced: Called when a write finds this node fenced.
+        stopping: Whether `stop` was called.
     """
 
     def __init__(
@@ -75,8 +79,6 @@ class Supervisor:
         quotas: Quotas,
         relatives: OtherSagas,
         probation: Probation,
-        on_write: Callable[[StoredSaga], None],
-        on_unload: Callable[[], None],
         on_fenced: Callable[[NodeFencedError], None],
     ) -> None:
         self._context = context
@@ -84,8 +86,8 @@ class Supervisor:
         self._quotas = quotas
         self._relatives = relatives
         self.probation = probation
-        self._on_write = on_write
-        self._on_unload = on_unload
+        self.on_write: Callable[[StoredSaga], None] = lambda _: None
+        self.on_unload: Callable[[], None] = lambda: None
         self._on_fenced = on_fenced
         self._tasks: dict[SagaId, asyncio.Task[None]] = {}
         self._in_memory: dict[SagaId, Driver] = {}
@@ -95,7 +97,7 @@ class Supervisor:
         self._restarts: dict[SagaId, asyncio.TimerHandle] = {}
         self._inserting: dict[SagaId, int] = {}  # concurrent inserts per saga
         self._reload_requests: set[SagaId] = set()
-        self._stopping = False
+        self.stopping = False
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -104,10 +106,6 @@ class Supervisor:
     def held(self) -> frozenset[SagaId]:
         """The sagas that have a driver or are waiting for a restart."""
         return frozenset((*self._tasks, *self._restarts))
-
-    @property
-    def stopping(self) -> bool:
-        return self._stopping
 
     def holds(self, saga_id: SagaId) -> bool:
         """Whether the saga is in `held`."""
@@ -130,44 +128,31 @@ class Supervisor:
         return not self._context.ledger.shared or driver.stored.saga.client is None  # its client may change nodes
 
     def take(
-        self,
-        stored: StoredSaga,
-        definition: CompiledDefinition,
-        effects: tuple[Effect, ...],
-        *,
-        reservation: QuotaReservation,
+        self, stored: StoredSaga, definition: CompiledDefinition, effects: tuple[Effect, ...], admission: Admission
     ) -> Coroutine[object, object, None]:
         """Register the current task as the driver of a saga it inserted. The task must await the result."""
-        task = asyncio.current_task()
+        saga_id, task = stored.saga.id, asyncio.current_task()
         if task is not None:
-            self._tasks[stored.saga.id] = task
-        self._context.memory.add(stored.saga.id, stored.saga)
-        return self._register(stored, definition, None, effects, reservation=reservation)
-
-    def _register(
-        self,
-        stored: StoredSaga,
-        definition: CompiledDefinition,
-        first: Event | None,
-        effects: tuple[Effect, ...],
-        *,
-        reservation: QuotaReservation,
-    ) -> Coroutine[object, object, None]:
-        """Register the driver before it runs, so that `stop` and readers can find it."""
-        saga_id = stored.saga.id
-        driver = Driver(
-            stored, definition, self._context, self._relatives, reservation=reservation, on_write=self._on_write
-        )
-        if self._stopping:
-            driver.drain()
-        if saga_id in self._reload_requests:
-            driver.request_reload()
-        elif first is None:
+            self._tasks[saga_id] = task
+        if saga_id not in self._reload_requests:
             self._current.add(saga_id)
-        self.probation.adopted(stored)
-        self._in_memory[saga_id] = driver
-        self._on_write(stored)
-        return self._supervise(saga_id, driver, first, effects)
+        return self._supervise(saga_id, self._register(stored, definition, admission), None, effects)
+
+    def _register(self, stored: StoredSaga, definition: CompiledDefinition, admission: Admission) -> Driver:
+        """Register a driver before it runs, so that `stop` and readers can find it."""
+        on_write = self._written_on_probation if stored.crash_count else self.on_write
+        driver = Driver(stored, definition, self._context, self._relatives, admission, on_write)
+        if self.stopping:
+            driver.drain()
+        if stored.saga.id in self._reload_requests:
+            driver.request_reload()
+        self._in_memory[stored.saga.id] = driver
+        self.on_write(stored)
+        return driver
+
+    def _written_on_probation(self, stored: StoredSaga) -> None:
+        self.probation.written(stored)
+        self.on_write(stored)
 
     def request_reload(self, saga_id: SagaId) -> None:
         """Report a command's write. A failed driver restarts at once, because the operator may have fixed the cause."""
@@ -207,29 +192,37 @@ class Supervisor:
         else:
             self._reload_requests.discard(saga_id)
 
-    async def adopt(self, stored: StoredSaga, *, is_admitted: bool = True) -> tuple[str, ...]:
+    async def adopt(
+        self, stored: StoredSaga, *, is_admitted: bool = True, effects: tuple[Effect, ...] | None = None
+    ) -> tuple[str, ...]:
         """Start a driver for a saga, unless the node is stopping, and return the saga's quota names.
 
         Args:
             stored: A saga that this node owns.
             is_admitted: False if a client's request has loaded it, without waiting for room in memory.
+            effects: Those of the saga's first decision, if this node has just inserted it. It then needs no other.
         """
-        definition = await self._definition_of(stored.saga)
-        reservation = QuotaReservation(self._quotas)
-        if stored.saga.id not in self._tasks and not self._stopping:
-            reservation.move(quota_names(stored.saga, definition, self._context.directory), state_bytes(stored.saga))
-            self._context.memory.add(stored.saga.id, stored.saga, is_admitted=is_admitted)
-            stored = self._context.heartbeats.applied(stored)
-            session = stored.saga.client
-            handover_time = None if session is None else self._context.uptime.handover_time(session.node)
-            adopted = Adopted(self._context.event_context(), handover_time)
-            work = self._register(stored, definition, adopted, (), reservation=reservation)
-            self._tasks[stored.saga.id] = asyncio.create_task(work, name=f"saga {stored.saga.id}")
+        context, saga = self._context, stored.saga
+        definition = await self._definition_of(saga)
+        if saga.id in self._tasks or self.stopping:
+            return ()
+        reservation, size_bytes = QuotaReservation(self._quotas), state_bytes(saga)
+        reservation.move(quota_names(saga, definition, context.directory), size_bytes)
+        share = context.memory.add(size_bytes + added_step_bytes(saga), is_admitted=is_admitted)
+        admission, adopted = Admission(saga.id, context, reservation, share), None
+        if effects is None:
+            stored = context.heartbeats.applied(stored)
+            handover_time = None if saga.client is None else context.uptime.handover_time(saga.client.node)
+            adopted = Adopted(context.event_context(), handover_time)
+            admission.queued_us = queued_us(stored, adopted.at.now, context.uptime)
+            self.probation.adopted(stored)
+        work = self._supervise(saga.id, self._register(stored, definition, admission), adopted, effects or ())
+        self._tasks[saga.id] = asyncio.create_task(work, name=f"saga {saga.id}")
         return reservation.quotas
 
     async def stop(self, grace_s: float) -> None:
         """Unload idle sagas, give calls in flight `grace_s` seconds, then cancel them."""
-        self._stopping = True  # failed drivers are now left to the next node
+        self.stopping = True  # failed drivers are now left to the next node
         for restart in self._restarts.values():
             restart.cancel()
         self._restarts.clear()
@@ -249,7 +242,7 @@ class Supervisor:
         try:
             await driver.run(first, effects)
             self._failures.pop(saga_id, None)
-            self._cache_if_final(driver.stored)
+            self._cache_if_final(driver.stored, driver.share.size_bytes)
         except SagaLostError:
             self._failures.pop(saga_id, None)
         except NodeFencedError as error:
@@ -262,15 +255,15 @@ class Supervisor:
             self._in_memory.pop(saga_id, None)
             self._tasks.pop(saga_id, None)
             self._current.discard(saga_id)
-            self._context.memory.remove(saga_id)
+            self._context.memory.remove(driver.share)
             self.probation.clear(saga_id)
-            self._on_unload()
+            self.on_unload()
 
-    def _cache_if_final(self, stored: StoredSaga) -> None:
+    def _cache_if_final(self, stored: StoredSaga, size_bytes: int) -> None:
         """Cache a saga for a wait that follows its start, but only if no command or report can change it."""
         saga = stored.saga
         is_final = saga.state.ended and saga.due_time is None and not saga.attention_required
-        if is_final and saga.client is None and state_bytes(saga) + len(saga.output or b"") <= ENDED_SAGA_BYTES:
+        if is_final and saga.client is None and size_bytes + len(saga.output or b"") <= ENDED_SAGA_BYTES:
             self._ended[stored.saga.id] = stored
             if len(self._ended) > ENDED_SAGA_COUNT:
                 self._ended.popitem(last=False)
@@ -282,7 +275,7 @@ class Supervisor:
 
     def _failed(self, saga_id: SagaId, error: Exception) -> None:
         self._context.telemetry.driver_failed(saga_id, error)
-        if self._stopping:
+        if self.stopping:
             return
         count = self._failures[saga_id].count if saga_id in self._failures else 0
         self._failures[saga_id] = Failures(count + 1, repr(error))
@@ -292,7 +285,7 @@ class Supervisor:
     async def quarantine(self, saga_id: SagaId, error: Exception) -> None:
         """Open a dead letter for an unreadable saga. It is reloaded after a delay or a command."""
         self._context.telemetry.saga_unreadable(saga_id, error)
-        if self._stopping:
+        if self.stopping:
             return
         loop = asyncio.get_running_loop()
         self._restarts[saga_id] = loop.call_later(UNREADABLE_PAUSE_S, self._restart, saga_id)

@@ -8,19 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends_coordinator.core.model.ids import SagaId
-    from amends_coordinator.engine.memory.pools import MemoryBudget, Pool
+    from amends_coordinator.engine.memory.pools import MemoryBudget, Pool, Share
 
 SLOT_FRACTION = 0.25
 """The fraction of `max_running_sagas` that idle sagas may use. The rest is left to sagas that have work."""
 
 
-class _Entry(NamedTuple):
+class _Entry(Struct, frozen=True):
     end_s: float
     release: Callable[[bool], None]
 
@@ -33,43 +34,43 @@ class IdleSagas:
         memory.on_excess = self._shrink
         self._limit = int(max_running_sagas * SLOT_FRACTION)
         self._idle_s = idle_s
-        self._entries: OrderedDict[SagaId, _Entry] = OrderedDict()
+        self._entries: OrderedDict[Share, _Entry] = OrderedDict()
         self._timer: asyncio.TimerHandle | None = None
 
-    def keep(self, saga_id: SagaId, release: Callable[[bool], None]) -> bool:
+    def keep(self, share: Share, release: Callable[[bool], None]) -> bool:
         """Return whether a saga may stay until `release` is called, with True if that is because of a limit.
 
         A saga that is already kept gets no more time. A saga that alone exceeds its pool stays until another one
         needs that pool, because each of its steps would otherwise read all earlier ones.
         """
-        if saga_id in self._entries or not self._limit:
+        if share in self._entries or not self._limit:
             return bool(self._limit)
         while len(self._entries) >= self._limit:
             self._release_oldest(evicted=True)
         loop = asyncio.get_running_loop()
-        self._entries[saga_id] = _Entry(end_s := loop.time() + self._idle_s, release)
-        self._memory.set_idle(saga_id, is_idle=True)
+        self._entries[share] = _Entry(end_s := loop.time() + self._idle_s, release)
+        self._memory.set_idle(share, is_idle=True)
         if self._timer is None:
             self._timer = loop.call_at(end_s, self._expire, end_s)
         return True
 
-    def discard(self, saga_id: SagaId) -> None:
+    def discard(self, share: Share) -> None:
         """Forget a saga that has work again, or has left memory."""
-        if self._entries.pop(saga_id, None) is not None:
-            self._memory.set_idle(saga_id, is_idle=False)
+        if self._entries.pop(share, None) is not None:
+            self._memory.set_idle(share, is_idle=False)
 
     def _shrink(self, pool: Pool) -> None:
         while pool.must_drop_idle:
-            saga_id = next(each for each in self._entries if self._memory.is_idle_in(each, pool))
-            self._memory.evict(saga_id)
-            self._release(saga_id, evicted=True)
+            share = next(each for each in self._entries if each.pool is pool and not each.is_leaving)
+            self._memory.evict(share)
+            self._release(share, evicted=True)
 
     def _release_oldest(self, *, evicted: bool) -> None:
         self._release(next(iter(self._entries)), evicted=evicted)
 
-    def _release(self, saga_id: SagaId, *, evicted: bool) -> None:
-        entry = self._entries[saga_id]
-        self.discard(saga_id)
+    def _release(self, share: Share, *, evicted: bool) -> None:
+        entry = self._entries[share]
+        self.discard(share)
         entry.release(evicted)
 
     def _expire(self, due_s: float) -> None:

@@ -18,17 +18,16 @@ waits for its client's next request is idle. It takes no room from others, and l
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.client import ClientPlan
-from amends_coordinator.sizes import LARGE_BYTES, added_step_bytes, state_bytes
+from msgspec import Struct
+
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+    from collections.abc import Callable
 
-    from amends_coordinator.core.model.ids import SagaId
-    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ports.ledger import ClaimQuota
 
 ADMITTED_FRACTION = 0.75
@@ -44,6 +43,10 @@ class Pool:
     used_bytes: int = 0
     leaving_bytes: int = 0
     idle_bytes: int = 0
+    _admitted_bytes: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._admitted_bytes = int(self.own_bytes * ADMITTED_FRACTION)
 
     @property
     def limit_bytes(self) -> int:
@@ -54,7 +57,8 @@ class Pool:
 
     @property
     def room_bytes(self) -> int:
-        return int(self.limit_bytes * ADMITTED_FRACTION) - self.used_bytes + self.idle_bytes
+        admitted_bytes = self._admitted_bytes if self.lenders is None else int(self.limit_bytes * ADMITTED_FRACTION)
+        return admitted_bytes - self.used_bytes + self.idle_bytes
 
     @property
     def is_full(self) -> bool:
@@ -66,13 +70,17 @@ class Pool:
         return self.idle_bytes > 0 and self.used_bytes - self.leaving_bytes > self.limit_bytes
 
 
-@dataclass(slots=True)
-class _Share:
+class Share(Struct, eq=False):
+    """One saga's part of a pool. Only `MemoryBudget` changes it.
+
+    Attributes:
+        is_leaving: The saga is evicted but still in memory, so it must send no further call.
+        is_idle: The saga only waits for its client's next request.
+    """
+
     pool: Pool
     size_bytes: int
     admitted_bytes: int
-    step_bytes: int
-    step_count: int
     is_leaving: bool = False
     is_idle: bool = False
 
@@ -96,49 +104,44 @@ class MemoryBudget:
         self.on_large_room: Callable[[], None] = lambda: None
         self.on_excess: Callable[[Pool], None] = lambda _: None
         self._limit_bytes = limit_bytes
-        self._shares: dict[Hashable, _Share] = {}
 
-    def add(self, key: Hashable, saga: Saga, *, is_admitted: bool = True) -> None:
-        """Count a saga until `remove`. The key is its id once it has a driver.
-
-        A saga that was not admitted is evicted if its pool has no room.
-        """
-        step_bytes = added_step_bytes(saga)
-        size = state_bytes(saga) + step_bytes
-        pool = self._pool_of(size)
-        share = self._shares[key] = _Share(pool, size, size, step_bytes, _step_count(saga))
+    def add(self, size_bytes: int, *, is_admitted: bool = True) -> Share:
+        """Count a saga until `remove`. A saga that was not admitted is evicted if its pool has no room."""
+        pool = self._pool_of(size_bytes)
+        share = Share(pool, size_bytes, size_bytes)
         if not is_admitted:
             share.is_leaving = pool.is_full if pool is self.small else self._must_queue(pool)
             self.large_backlogged |= pool is self.large and pool.room_bytes <= 0
-        self._count(share, size)
+        self._count(share, size_bytes)
         if pool.idle_bytes and pool.must_drop_idle:
             self.on_excess(pool)
+        return share
 
-    def update(self, saga: Saga) -> None:
+    def update(self, share: Share, size_bytes: int) -> None:
         """Count a saga's new size, and decide whether it is evicted."""
-        if (share := self._shares.get(saga.id)) is None:
+        pool = self._pool_of(size_bytes)
+        if pool is share.pool and pool.used_bytes + size_bytes < pool.own_bytes:  # no limit is near
+            self._count(share, size_bytes - share.size_bytes)
+            share.size_bytes = size_bytes
             return
         self._count(share, -share.size_bytes)
-        if saga.client is not None and (step_count := _step_count(saga)) > share.step_count:
-            share.step_bytes += added_step_bytes(saga, start=share.step_count)
-            share.step_count = step_count
-        size = share.size_bytes = state_bytes(saga) + share.step_bytes
-        pool = share.pool = self._pool_of(size)
+        share.pool, share.size_bytes = pool, size_bytes
         if pool.is_full and not share.is_leaving:
-            share.is_leaving = size > share.admitted_bytes * GROWTH_BEFORE_LEAVING
+            share.is_leaving = size_bytes > share.admitted_bytes * GROWTH_BEFORE_LEAVING
             self.large_backlogged |= share.is_leaving and pool is self.large
-        self._count(share, size)
+        self._count(share, size_bytes)
         if pool.idle_bytes and pool.must_drop_idle:
             self.on_excess(pool)
 
-    def remove(self, key: Hashable) -> None:
-        if (share := self._shares.pop(key, None)) is not None:
-            self._count(share, -share.size_bytes)
+    def remove(self, share: Share) -> None:
+        """Stop counting a saga. Call it once, and do not use the share afterwards."""
+        self._count(share, -share.size_bytes)
+        if share.pool is not self.small:
             self._report_room(share.pool)
 
-    def set_idle(self, saga_id: SagaId, *, is_idle: bool) -> None:
+    def set_idle(self, share: Share, *, is_idle: bool) -> None:
         """Record whether a saga only waits for its client's next request."""
-        if (share := self._shares.get(saga_id)) is None or share.is_idle is is_idle:
+        if share.is_idle is is_idle:
             return
         share.is_idle = is_idle
         if not share.is_leaving:
@@ -146,13 +149,8 @@ class MemoryBudget:
         if is_idle and share.pool is self.large:
             self._report_room(share.pool)
 
-    def is_idle_in(self, saga_id: SagaId, pool: Pool) -> bool:
-        share = self._shares.get(saga_id)
-        return share is not None and share.pool is pool and share.is_idle and not share.is_leaving
-
-    def evict(self, saga_id: SagaId) -> None:
+    def evict(self, share: Share) -> None:
         """Make a saga leave memory without sending a further call."""
-        share = self._shares[saga_id]
         self._count(share, -share.size_bytes)
         share.is_leaving = True
         self._count(share, share.size_bytes)
@@ -166,28 +164,18 @@ class MemoryBudget:
             largest_bytes=self._oversized_bytes if self.oversized.room_bytes <= 0 else quota.largest_bytes,
         )
 
-    def must_queue_as_large(self, saga: Saga) -> bool:
+    def must_queue_as_large(self, size_bytes: int) -> bool:
         """Whether a new saga is large and must wait behind others."""
-        if not (self.large_backlogged or self.oversized.used_bytes or self.large.room_bytes <= 0):
-            return False
-        pool = self._pool_of(state_bytes(saga))
-        return pool is not self.small and self._must_queue(pool)
+        return size_bytes > LARGE_BYTES and self._must_queue(self._pool_of(size_bytes))
 
-    def must_not_grow(self, saga_id: SagaId) -> bool:
+    def must_not_grow(self, share: Share) -> bool:
         """Whether a large saga defers large steps until it has left. Its calls in flight may keep it for long."""
-        if not self.is_leaving(saga_id) or self._shares[saga_id].pool is self.small:
+        if not share.is_leaving or share.pool is self.small:
             return False
         return self.large.used_bytes + self.oversized.used_bytes > self._limit_bytes
 
-    def is_leaving(self, saga_id: SagaId) -> bool:
-        """Whether a saga is evicted but still in memory, so that it must send no further call."""
-        share = self._shares.get(saga_id)
-        return share is not None and share.is_leaving
-
-    def should_evict(self, saga_id: SagaId) -> bool:
+    def should_evict(self, share: Share) -> bool:
         """Whether others need a saga's memory, so that it must not stay through a short wait."""
-        if (share := self._shares.get(saga_id)) is None:
-            return False
         is_backlogged = self.large_backlogged if share.pool is self.large else self.oversized_backlogged
         return share.is_leaving or (share.pool.room_bytes <= 0 and (share.pool is self.small or is_backlogged))
 
@@ -204,13 +192,9 @@ class MemoryBudget:
             self.on_large_room()
 
     @staticmethod
-    def _count(share: _Share, added_bytes: int) -> None:
+    def _count(share: Share, added_bytes: int) -> None:
         share.pool.used_bytes += added_bytes
         if share.is_leaving:
             share.pool.leaving_bytes += added_bytes
         elif share.is_idle:
             share.pool.idle_bytes += added_bytes
-
-
-def _step_count(saga: Saga) -> int:
-    return len(saga.plan.added) if isinstance(saga.plan, ClientPlan) else 0

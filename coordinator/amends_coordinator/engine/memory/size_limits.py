@@ -49,8 +49,26 @@ class SizeLimits:
     saga_bytes: int
     exempt_until: Instant | None = None
 
-    def build_request(self, saga: Saga, intent: Intent, definition: CompiledDefinition) -> bytes:
-        """Build a call's request. Raises `BindingError`, for a large one before it is built.
+    def build_request(self, saga: Saga, intent: Intent, definition: CompiledDefinition, stored_bytes: int) -> bytes:
+        """Build a call's request for a saga with `stored_bytes` of payloads.
+
+        Raises:
+            BindingError: The request cannot be built. A large one is refused before it is built.
+        """
+        is_large = False
+        if saga.client is not None or definition.largest_growth(stored_bytes) > UNMEASURED_BYTES:
+            size = definition.size_of(intent.step, intent.direction)
+            if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
+                least_bytes = size.request_bytes(saga, intent.step, measure=True)
+                self._check_request(intent, definition, least_bytes, "at least ")
+                is_large = least_bytes > LARGE_MESSAGE_BYTES
+        request = definition.bind(saga, intent.step, intent.direction, is_large=is_large)
+        if len(request) > self.payload_bytes:
+            self._check_request(intent, definition, len(request))
+        return request
+
+    def _check_request(self, intent: Intent, definition: CompiledDefinition, size_bytes: int, bound: str = "") -> None:
+        """Raise `BindingError` if a request is too large.
 
         An oversized action fails safely while the saga can still roll back. Every other call must be delivered, and
         may combine several accepted payloads. Its limit only protects the coordinator's memory.
@@ -58,16 +76,8 @@ class SizeLimits:
         limit_bytes = self.payload_bytes
         if intent.direction is not ACTION or declared_name(intent.step) in definition.plan.forward_only:
             limit_bytes = max(MUST_SUCCEED_LIMIT_BYTES, 4 * limit_bytes)
-        is_small = saga.client is None and definition.largest_growth(saga.payload_bytes) <= UNMEASURED_BYTES
-        size, least_bytes = None if is_small else definition.size_of(*intent.key), 0
-        if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
-            least_bytes = size.request_bytes(saga, intent.step, measure=True)
-            if least_bytes > limit_bytes:
-                raise BindingError(f"it has at least {least_bytes} bytes, the limit is {limit_bytes}")
-        request = definition.bind(saga, intent.step, intent.direction, is_large=least_bytes > LARGE_MESSAGE_BYTES)
-        if len(request) > limit_bytes:
-            raise BindingError(f"it has {len(request)} bytes, the limit is {limit_bytes}")
-        return request
+        if size_bytes > limit_bytes:
+            raise BindingError(f"it has {bound}{size_bytes} bytes, the limit is {limit_bytes}")
 
     def check_start(self, saga: Saga, definition: CompiledDefinition) -> None:
         """Raise `PayloadError` if a new saga's input alone shows that it will exceed the limit."""
@@ -77,7 +87,7 @@ class SizeLimits:
     def check_action(
         self, before: Saga, saga: Saga, action: Intent, definition: CompiledDefinition, *, built_bytes: int
     ) -> None:
-        """Raise `BindingError` if a saga has no room for a new action.
+        """Raise `BindingError` if a saga whose `largest_growth` exceeds `saga_bytes` has no room for a new action.
 
         Args:
             before: The saga before the decision.
@@ -87,8 +97,7 @@ class SizeLimits:
             built_bytes: The size of the decision's requests so far, including this one.
         """
         stored_bytes = saga.payload_bytes + built_bytes
-        has_room = definition.largest_growth(stored_bytes) <= self.saga_bytes
-        if has_room or saga.state is not RUNNING or self._is_exempt(saga):
+        if saga.state is not RUNNING or self._is_exempt(saga):
             return
         # A client's steps were checked when it added them, and its commit must finish unless it copies much.
         if saga.client is not None and saga.point_of_no_return_passed and built_bytes <= self.payload_bytes:
@@ -106,8 +115,11 @@ class SizeLimits:
         """Raise `CommandRefusedError` if a client-driven saga, which already includes the `new` steps, is too large."""
         if self._is_exempt(saga) or not isinstance(saga.plan, ClientPlan) or new[0].role is StepRole.COMMIT:
             return
-        stored_bytes, owed_bytes = saga.payload_bytes + sum(len(step.request) for step in new), 0
-        if sum(map(_later_literal_bytes, new)) > SMALL_LITERALS_BYTES:
+        stored_bytes, later_bytes, owed_bytes = saga.payload_bytes, 0, 0
+        for step in new:
+            stored_bytes += len(step.request)
+            later_bytes += _later_literal_bytes(step)
+        if later_bytes > SMALL_LITERALS_BYTES:
             owed_bytes = 2 * sum(map(_later_literal_bytes, saga.plan.added.values()))  # in the step and in its intent
         if problem := self._problem(stored_bytes, stored_bytes + owed_bytes):
             raise CommandRefusedError(Refusal.TOO_MANY_STEPS, f"{problem}; commit or abort saga {saga.id}")

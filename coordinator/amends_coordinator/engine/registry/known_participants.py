@@ -25,7 +25,11 @@ FOREVER = Instant(2**62)
 
 
 class KnownParticipants:
-    """Participants with their instances and descriptors. Call `index` after each change."""
+    """Participants with their instances and descriptors. Call `index` after each change.
+
+    Attributes:
+        generation: Counts the calls of `index`.
+    """
 
     def __init__(self) -> None:
         self._participants: dict[str, ParticipantRow] = {}
@@ -36,6 +40,7 @@ class KnownParticipants:
         self._schemas: dict[str, FileDescriptorSet] = {}
         self._symbols: dict[str, Symbols] = {}
         self._barrier_methods: dict[str, frozenset[str]] = {}
+        self.generation = 0
 
     def get(self, name: str) -> ParticipantRow | None:
         """Return a participant by name."""
@@ -86,6 +91,10 @@ class KnownParticipants:
     def is_live(self, name: str, now: Instant) -> bool:
         """Return whether a participant is static or has an unexpired lease."""
         return any(row.lease_end_time > now for row in self._instances.get(name, {}).values())
+
+    def next_expiry_time(self, now: Instant) -> Instant:
+        """Return when the first of the unexpired leases ends."""
+        return min((row.lease_end_time for row in self.all_instances() if row.lease_end_time > now), default=FOREVER)
 
     def connection(self, name: str) -> StaticConnection | None:
         """Return a participant's connection if it is static."""
@@ -146,6 +155,7 @@ class KnownParticipants:
 
     def index(self) -> None:
         """Rebuild the lookup tables by service."""
+        self.generation += 1
         by_service: dict[str, list[InstanceRow]] = {}
         by_participant: dict[tuple[str, str], list[InstanceRow]] = {}
         for name in sorted(self._participants):

@@ -82,6 +82,7 @@ class Registry:
         self._stored_lease_ends: dict[tuple[str, str], Instant] = {}
         self._seen: dict[str, Instant] = {}
         self._corrected: dict[InstanceRow, InstanceRow] = {}
+        self._type_sources: tuple[int, int, tuple[TypeSource, ...]] = (-1, 0, ())  # a generation and an expiry time
 
     async def open(self) -> None:
         """Read the ledger for the first time."""
@@ -241,11 +242,16 @@ class Registry:
 
     def type_sources(self) -> tuple[TypeSource, ...]:
         """Return each participant's descriptors with its services, live participants first."""
+        generation, expiry_time, known_sources = self._type_sources
+        now = self._clock.now()
+        if generation == self._known.generation and now < expiry_time:  # each step of a client asks
+            return known_sources
         grants, sources = self._grants, list[TypeSource]()
         for name, files in self.schemas().items():
             served = self._services_of(name)
             may_serve = None if grants is None else partial(grants.may_serve, name, served)
             sources.append(TypeSource(name, files, served, may_serve))
+        self._type_sources = self._known.generation, self._known.next_expiry_time(now), tuple(sources)
         return tuple(sources)
 
     def _services_of(self, participant: str) -> frozenset[str]:
@@ -289,7 +295,10 @@ class Registry:
             and heirs[0] != participant
         ):
             return self.instances(service=service, participant=heirs[0])
-        return [row for row in rows if row.lease_end_time > now]
+        for row in rows:
+            if row.lease_end_time <= now:
+                return [each for each in rows if each.lease_end_time > now]
+        return list(rows)
 
     async def _record_code(self, announcement: Announcement) -> str:
         """Add an instance's code to the history, and return its `code_version`."""

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import lru_cache
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from cachetools import LRUCache
 from google.protobuf.message import DecodeError
 
 from amends._shared import headers
@@ -41,6 +42,9 @@ if TYPE_CHECKING:
 CACHED_COMPARISONS = 10_000
 LEDGER_RETRY_DELAY_S = 0.5
 
+_COMPENSATION = Direction.COMPENSATION
+_code_version = attrgetter("code_version")
+
 
 class _Comparison(NamedTuple):
     """Why a version can serve no call of a step, or else the differences that depend on a request's values."""
@@ -60,7 +64,7 @@ class VersionRouter:
     def __init__(self, registry: Registry, *, has_embedded_peers: bool) -> None:
         self._registry, self._history, self._has_embedded_peers = registry, registry.history, has_embedded_peers
         self._codes = registry.history.codes
-        self._comparisons: LRUCache[tuple[object, ...], _Comparison] = LRUCache(CACHED_COMPARISONS)
+        self._doubts = lru_cache(CACHED_COMPARISONS)(self._find_doubts)
 
     def is_behind(self, loaded_s: float) -> bool:
         """Return whether a saga that was loaded at this elapsed time may hold payloads of an unknown version."""
@@ -81,44 +85,48 @@ class VersionRouter:
         instances = self._registry.instances(service=request.method.partition("/")[0], participant=request.participant)
         if not (request.participant and instances):
             return request, None
-        mismatches: dict[str, str] = {}
+        if self._codes is not self._history.codes:
+            self._codes = self._history.codes
+            self._doubts.cache_clear()
+        reads = () if request.direction is _COMPENSATION else definition.response_reads(request.step)
+        versions = frozenset(map(_code_version, instances))
+        doubts = self._doubts(instances[0].participant, versions, request.method, request.direction, reads)
+        if not doubts:
+            return request._replace(code_versions=versions), None
         checked: set[int] = set()
-        for version in {each.code_version for each in instances}:
-            comparison = self._comparison(instances[0].participant, version, request, definition)
-            mismatches[version] = comparison.mismatch or _mismatch(comparison.differences, stored, checked)
+        found = ((version, each.mismatch or _mismatch(each.differences, stored, checked)) for version, each in doubts)
+        mismatches = {version: mismatch for version, mismatch in found if mismatch}
         metadata = request.metadata
         if checked:
             metadata += ((headers.CHECKED_FIELDS, ",".join(map(str, sorted(checked)))),)
-        versions = frozenset(version for version, mismatch in mismatches.items() if not mismatch)
+        versions = versions.difference(mismatches)
         request = request._replace(code_versions=versions, metadata=metadata)
-        if len(versions) == len(mismatches) or capable_instances(instances, versions):
+        if not mismatches or capable_instances(instances, versions):
             return request, None
-        version = min(mismatches.keys() - versions)
+        version = min(mismatches)
         subject = "an instance at the same address" if versions else "the running code"
         text = f"waiting for an instance of {request.participant} that can serve this call: {subject} "
         message = clean_text(text + mismatches[version])
         return request, AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=CODE_MISMATCH + version)
 
-    def _comparison(
-        self, participant: str, version: str, request: CallRequest, definition: CompiledDefinition
-    ) -> _Comparison:
-        if self._codes is not self._history.codes:
-            self._codes = self._history.codes
-            self._comparisons.clear()
-        reads = () if request.direction is Direction.COMPENSATION else definition.response_reads(request.step)
-        key = participant, version, request.method, request.direction, reads
-        if (found := self._comparisons.get(key)) is None:
-            # A name that is not stored belongs to an embedded application, which may have been renamed or moved out.
-            foreign = self._registry.stored_services().keys() - {participant}
-            others = {each.code_version for each in self._history.deployments() if each.participant not in foreign}
-            others.discard(version)
-            found = _compare(self._codes.get(version), [self._codes[each] for each in sorted(others)], request, reads)
-            self._comparisons[key] = found
-        return found
+    def _find_doubts(
+        self, participant: str, versions: frozenset[str], method: str, direction: Direction, reads: tuple[Path, ...]
+    ) -> list[tuple[str, _Comparison]]:
+        """Compare each version with all others, and return those that may be unable to serve a call."""
+        # A name that is not stored belongs to an embedded application, which may have been renamed or moved out.
+        foreign = self._registry.stored_services().keys() - {participant}
+        known = sorted({each.code_version for each in self._history.deployments() if each.participant not in foreign})
+        doubts: list[tuple[str, _Comparison]] = []
+        for version in versions:
+            others = [self._codes[each] for each in known if each != version]
+            if any(found := _compare(self._codes.get(version), others, method, direction, reads)):
+                doubts.append((version, found))
+        return doubts
 
 
-def _compare(code: Code | None, others: list[Code], request: CallRequest, reads: tuple[Path, ...]) -> _Comparison:
-    method = request.method
+def _compare(
+    code: Code | None, others: list[Code], method: str, direction: Direction, reads: tuple[Path, ...]
+) -> _Comparison:
     if code is None:
         return _Comparison()
     if method not in code.methods:
@@ -132,7 +140,7 @@ def _compare(code: Code | None, others: list[Code], request: CallRequest, reads:
         (each.key, str(field_rule(each.path[-1]))): each  # the rule has the default
         for other in others
         for each in request_differences(
-            other.signatures[method].input_type, code, method, is_action=request.direction is ACTION
+            other.signatures[method].input_type, code, method, is_action=direction is ACTION
         )
     }
     return _Comparison(differences=tuple(distinct.values()))
