@@ -213,27 +213,28 @@ class RequestTracker:
     def __init__(self) -> None:
         self._in_flight = 0
         self.closed = asyncio.Event()
-        self._empty = asyncio.Event()
-        self._empty.set()
+        self._is_closed = False
+        self._drained = asyncio.Event()
 
     def enter(self) -> None:
         """Count a request until `leave`. Raises `StoppingError` once closed."""
         self.require_open()
         self._in_flight += 1
-        self._empty.clear()
 
     def require_open(self) -> None:
         """Admit a request without counting it. Raises `StoppingError` once closed."""
-        if self.closed.is_set():
+        if self._is_closed:
             raise StoppingError("this coordinator is stopping")
 
     def leave(self) -> None:
         self._in_flight -= 1
-        if not self._in_flight:
-            self._empty.set()
+        if self._is_closed and not self._in_flight:
+            self._drained.set()
 
     async def close(self, *, grace_s: float) -> None:
         """Refuse new requests and wait up to `grace_s` for the rest. Idempotent."""
+        self._is_closed = True
         self.closed.set()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._empty.wait(), grace_s)
+        if self._in_flight:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._drained.wait(), grace_s)

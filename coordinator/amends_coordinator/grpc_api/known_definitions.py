@@ -46,10 +46,6 @@ class KnownDefinitions:
         self._generation = 0
         self._shielded = ShieldedTasks()
 
-    def known(self, name: str, version: str) -> StoredDefinition | None:
-        """Return a cached definition. A hit also proves that the name and version are valid."""
-        return self._cache.get((name, version))
-
     async def get(self, name: str, version: str) -> StoredDefinition:
         """Return a definition from the cache or the ledger.
 
@@ -57,9 +53,10 @@ class KnownDefinitions:
             DefinitionNotFoundError: The definition does not exist.
             UnreadableDefinitionError: Its row is corrupt.
         """
-        if known := self.known(name, version):
-            return known
-        generation = self._generation
+        try:
+            return self._cache[name, version]
+        except KeyError:
+            generation = self._generation
         stored = await self._ledger.get_definition(name, DefinitionVersion(version) if version else None)
         if stored is None:
             raise DefinitionNotFoundError(name, version)

@@ -37,6 +37,8 @@ from amends_coordinator.ports.ledger.holds import Hold, HoldScope
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from google.protobuf.duration_pb2 import Duration
+
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
@@ -108,7 +110,7 @@ def write_summary(
     message.traceparent = saga.traceparent
     if saga.client is not None:
         message.client_driven = True
-        message.idle_timeout.FromMicroseconds(saga.client.idle_timeout_us)
+        _write_time(message.idle_timeout, saga.client.idle_timeout_us)
     elif stored.purged is None:
         _write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
@@ -162,7 +164,7 @@ def saga_with_dead_letters(stored: StoredSaga, definition: CompiledDefinition) -
 
 def write_with_dead_letters(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:
     write_summary(message, stored, definition)
-    if stored.saga.client is None:
+    if stored.saga.client is None and stored.saga.plan.has_timers:  # only a best-effort step fails
         message.failed_steps.extend(each.step for each in stored.saga.intents if each.state is IntentState.FAILED)
     for letter in stored.saga.dead_letters:
         message.dead_letters.append(_dead_letter(stored, letter))
@@ -434,7 +436,7 @@ def _time(instant: Instant | None) -> Timestamp | None:
     return stamp
 
 
-def _write_time(field: Timestamp, instant: Instant) -> None:
-    seconds, micros = divmod(instant, _MICROS)
-    field.seconds = seconds
-    field.nanos = micros * 1_000
+def _write_time(field: Timestamp | Duration, micros: int) -> None:
+    """Write an instant, or a duration that is not negative."""
+    field.seconds = micros // _MICROS
+    field.nanos = micros % _MICROS * 1_000

@@ -8,6 +8,7 @@ accepts more without saying so, so a ledger that was upgraded from that release 
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -78,14 +79,20 @@ def serialize_response(
 
 def to_bytes(response: Message) -> bytes:
     """Serialize a response. This may empty it."""
-    name = next((name for name in ("saga", "sagas") if name in response.DESCRIPTOR.fields_by_name), None)
-    sagas = [] if name is None else [getattr(response, name)] if name == "saga" else getattr(response, name)
-    if name is None or not sagas or len(sagas[-1].output.value) <= CHUNK_BYTES:  # a large saga ends its page
+    if (name := _saga_field(type(response))) is None:
+        return response.SerializeToString()
+    sagas = [getattr(response, name)] if name == "saga" else getattr(response, name)
+    if not sagas or len(sagas[-1].output.value) <= CHUNK_BYTES:  # a large saga ends its page
         return response.SerializeToString()
     number = response.DESCRIPTOR.fields_by_name[name].number
     parts = [part for saga in sagas for part in length_delimited(number, saga_parts(saga))]
     response.ClearField(name)
     return b"".join((*parts, response.SerializeToString()))
+
+
+@cache
+def _saga_field(response_class: type[Message]) -> str | None:
+    return next((name for name in ("saga", "sagas") if name in response_class.DESCRIPTOR.fields_by_name), None)
 
 
 def saga_parts(saga: saga_pb2.Saga) -> list[bytes]:

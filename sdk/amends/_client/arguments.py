@@ -9,7 +9,7 @@ from uuid import UUID
 import grpc
 from google.protobuf import any_pb2
 from google.protobuf.message import EncodeError, Message
-from opentelemetry import baggage
+from opentelemetry import baggage, context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._shared.formats import parse_enum
@@ -65,6 +65,8 @@ def pack(message: Message, name: str) -> any_pb2.Any:
 
 def trace_headers() -> dict[str, str]:
     headers: dict[str, str] = {}
+    if not context.get_current():  # neither a span nor baggage
+        return headers
     _TRACE_CONTEXT.inject(headers)
     if baggage.get_all():
         from opentelemetry import propagate  # loads plugins, and honours OTEL_PROPAGATORS

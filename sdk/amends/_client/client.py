@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import grpc
 
@@ -268,7 +269,7 @@ class SagaClient:
             self._new_saga_id() if saga_id is None else saga_id,
             compensation_failure_policy,
             wait_timeout,
-            request_id=uuid4().hex,
+            request_id=os.urandom(16).hex(),
             name=name,
             idle_timeout=idle_timeout,
             timeout=either(saga_timeout=saga_timeout, timeout=timeout),

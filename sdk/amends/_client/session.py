@@ -46,7 +46,7 @@ class Session:
         self.transport, self.rpcs, self.saga_id = transport, transport.sagas, request.saga_id
         self._open_request, self._driver = request, 0
         self._outage_limit_s = transport.timeouts.unavailable_s
-        self._heartbeat: asyncio.Task[None] | None = None
+        self._heartbeat: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._detached: set[asyncio.Task[Any]] = set()
         self.idle_s = 0.0
         self.now = asyncio.get_running_loop().time
@@ -123,12 +123,12 @@ class Session:
         request.saga_id = self.saga_id
         if hasattr(request, "driver"):
             request.driver = self._driver
-        limit_s = self._outage_limit_s
+        limit_s, is_long_poll = self._outage_limit_s, rpc is cast("object", self.rpcs.ExecuteStep)
         while True:
             attempt, timeout_s = DrivenAttempt(descriptors, outage is not None, self.now()), transport.timeouts.call_s
-            if rpc is cast("object", self.rpcs.ExecuteStep):
+            if is_long_poll:
                 wait_s = PROBE_WAIT_S if outage else LONG_POLL_S
-                request.wait_timeout.FromMilliseconds(int(wait_s * 1_000))
+                request.wait_timeout.seconds, request.wait_timeout.nanos = divmod(round(wait_s * 1e9), 1_000_000_000)
                 timeout_s += wait_s
             try:
                 call = transport.call_once(
@@ -158,10 +158,15 @@ class Session:
                 what_to_do=what_to_do,
             )
         self._driver = response.driver
-        self.idle_s = response.saga.idle_timeout.ToTimedelta().total_seconds()  # an existing saga keeps its own
+        idle_timeout = response.saga.idle_timeout  # an existing saga keeps its own
+        self.idle_s = idle_timeout.seconds + idle_timeout.nanos / 1e9
         return response
 
     def _start_heartbeat(self) -> None:
+        """Most sagas end before their first heartbeat, so its task starts only then."""
+        self._heartbeat = asyncio.get_running_loop().call_later(self.idle_s / HEARTBEATS_PER_TIMEOUT, self._spawn_beat)
+
+    def _spawn_beat(self) -> None:
         beat = self._beat(self.idle_s / HEARTBEATS_PER_TIMEOUT)
         with untraced():
             self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
@@ -171,7 +176,7 @@ class Session:
         # A short deadline leaves time to reach another node if this one is frozen.
         timeout_s = min(max(interval_s, MIN_HEARTBEAT_DEADLINE_S), transport.timeouts.call_s)
         urgent = interval_s < transport.timeouts.call_s  # a frozen node keeps the send window shut for that long
-        delay_s = interval_s
+        delay_s = 0.0
         while True:
             await asyncio.sleep(delay_s)
             try:

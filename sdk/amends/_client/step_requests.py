@@ -226,14 +226,14 @@ class StepRequests:
         return Prepared(request, built.descriptors)
 
     def commit(self, pivot: DeferredStep[Any] | None, then: Iterable[DeferredStep[Any]]) -> Prepared[CommitSagaRequest]:
+        if not (steps := tuple(then) if pivot is None else (pivot, *then)):
+            return Prepared(CommitSagaRequest(), None)
         fragment = Fragment(self.scope)
-        for deferred in then if pivot is None else (pivot, *then):
+        for deferred in steps:
             if type(deferred) is not DeferredStep:
                 raise DefinitionError(f"commit takes steps from saga.defer(...), got {type(deferred).__name__}")
             add: Any = fragment.pivot if deferred is pivot else fragment.retriable
             add(deferred.name, deferred.call, lookup=deferred.lookup, **deferred.options)
-        if not fragment.steps:
-            return Prepared(CommitSagaRequest(), None)
         built = self.build(fragment)
         return Prepared(CommitSagaRequest(steps=built.message), built.descriptors)
 

@@ -14,7 +14,8 @@ from __future__ import annotations
 import abc
 import asyncio
 import hashlib
-from collections import deque
+from bisect import bisect_right
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import grpc
@@ -65,24 +66,23 @@ class FrameQueue(Generic[ItemT]):
     """Items that wait for a frame."""
 
     def __init__(self) -> None:
-        self.items: deque[tuple[ItemT, int]] = deque()
+        self.items: list[ItemT] = []
         self.size_bytes = 0
+        self._sizes: list[int] = []
 
     def put(self, item: ItemT, size_bytes: int) -> None:
-        self.items.append((item, size_bytes))
+        self.items.append(item)
+        self._sizes.append(size_bytes)
         self.size_bytes += size_bytes
 
     def take(self, limit_bytes: int) -> list[ItemT]:
         """Remove as many items as fit in one frame. An item above the limit gets a frame of its own."""
-        taken: list[ItemT] = []
-        total = 0
-        for _ in range(min(len(self.items), FRAME_COUNT)):
-            if taken and total + self.items[0][1] > limit_bytes:
-                break
-            item, size_bytes = self.items.popleft()
-            taken.append(item)
-            total += size_bytes
-        self.size_bytes -= total
+        count = FRAME_COUNT
+        if self.size_bytes > limit_bytes:
+            count = max(1, bisect_right(list(accumulate(self._sizes[:count])), limit_bytes))
+        taken = self.items[:count]
+        self.size_bytes -= sum(self._sizes[:count])
+        del self.items[:count], self._sizes[:count]
         return taken
 
 
@@ -375,8 +375,11 @@ class ServerStream(abc.ABC, Generic[ResultT]):
                 return
             await self._receive(data)
 
+    def _is_full(self) -> bool:
+        return len(self._in_flight) + len(self._results.items) > self._capacity
+
     async def _wait_for_capacity(self) -> None:
-        while len(self._in_flight) + len(self._results.items) > self._capacity:
+        while self._is_full():
             self._capacity_freed.clear()
             await self._capacity_freed.wait()
 

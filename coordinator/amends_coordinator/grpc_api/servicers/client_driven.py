@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from cachetools import LRUCache
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from msgspec import Struct
 from msgspec.structs import replace
 
 from amends._shared.batching import DescriptorSet
@@ -68,7 +69,7 @@ _STEP_FIELDS = frozenset({
 """The fields of `Step` that apply without a definition."""
 
 
-class Batched(NamedTuple):
+class Batched(Struct, frozen=True):
     """Takes the place of the gRPC context for a request from the start stream, which gets a lean response."""
 
     headers: tuple[tuple[str, str], ...]

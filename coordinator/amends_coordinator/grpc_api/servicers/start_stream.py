@@ -16,10 +16,11 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import grpc
 from cachetools import LRUCache
+from msgspec import Struct
 
 from amends._shared.batching import CAPACITY, FRAME_BYTES, MAX_STREAM_BYTES, DescriptorSet, ServerStream
 from amends.internal.v1alpha1 import start_service_pb2 as pb
@@ -30,7 +31,7 @@ from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.message_budget import SMALL_BYTES
 from amends_coordinator.grpc_api.response_size import to_bytes
 from amends_coordinator.grpc_api.servicers.client_driven import Batched
-from amends_coordinator.grpc_api.trace_context import trace_context
+from amends_coordinator.grpc_api.trace_context import NO_TRACE, trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.sizes import DESCRIPTOR_CACHE_BYTES
 
@@ -103,7 +104,7 @@ def _entry_bytes(descriptors: DescriptorSet) -> int:
     return len(descriptors.data) + ENTRY_BYTES
 
 
-class _Result(NamedTuple):
+class _Result(Struct, frozen=True):
     """An unsent result. With only an id, the client must repeat the request as a unary call."""
 
     start_id: int
@@ -134,7 +135,8 @@ class _Stream(ServerStream[_Result]):
         for start_id in frame.cancelled_start_ids:
             self._cancel(start_id)
         for number, message in enumerate(frame.starts, 1):
-            await self._wait_for_capacity()  # a frame may exceed the advertised capacity
+            if self._is_full():  # a frame may exceed the advertised capacity
+                await self._wait_for_capacity()
             self._accept(message)
             if number % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
@@ -145,12 +147,14 @@ class _Stream(ServerStream[_Result]):
             fault = f"start {start_id} is already in flight or has no timeout; send a new id and a timeout"
             raise InvalidRequestError((Violation("starts", fault),))
         # The fields are copied, because a reference to one would keep the whole frame in memory.
-        headers = (("traceparent", message.traceparent), ("tracestate", message.tracestate))
-        work: _Work
         data = message.request
+        headers: tuple[tuple[str, str], ...] = ()
+        if message.traceparent:
+            headers = ("traceparent", message.traceparent), ("tracestate", message.tracestate)
+        work: _Work
         if not message.method:
-            work, name = partial(self._start, data, trace_context(headers)), "StartSaga"
-        elif (call := self._client_driven_call(message, data, (*headers, ("baggage", message.baggage)))) is not None:
+            work, name = partial(self._start, data, trace_context(headers) if headers else NO_TRACE), "StartSaga"
+        elif (call := self._client_driven_call(message, data, headers)) is not None:
             work, name = call, CLIENT_DRIVEN_METHODS[message.method][0]
         else:
             return
@@ -178,6 +182,8 @@ class _Stream(ServerStream[_Result]):
         if not is_served or self._received_bytes > RECEIVED_BYTES:
             self._put(_Result(message.start_id), 0)
             return None
+        if message.baggage:
+            headers += (("baggage", message.baggage),)
         return partial(self._drive, message.method, data, Batched(headers, descriptors))
 
     async def _run(self, start_id: int, name: str, work: _Work, size_bytes: int) -> None:
@@ -202,9 +208,9 @@ class _Stream(ServerStream[_Result]):
         finally:
             self._finish(start_id)
 
-    async def _start(self, data: bytes, trace: TraceContext) -> Message:
+    def _start(self, data: bytes, trace: TraceContext) -> Awaitable[Message]:
         current_caller.get().usage.count_request()
-        return await self._shared.starts.start(parse_request(api.StartSagaRequest, data), trace)
+        return self._shared.starts.start(parse_request(api.StartSagaRequest, data), trace)
 
     async def _drive(self, method: int, data: bytes, batched: Batched) -> Message | bytes:
         name, request_class = CLIENT_DRIVEN_METHODS[method]
@@ -223,8 +229,10 @@ class _Stream(ServerStream[_Result]):
     def _encode(self, results: list[_Result]) -> bytes:
         frame = pb.OpenStartsResponse()
         add = frame.ends.add
-        for start_id, response, status, descriptors_unknown in results:
-            end = add(start_id=start_id, response=response, status=status)
-            if not response:
-                end.empty_response, end.descriptors_unknown = response is not None, descriptors_unknown
+        for result in results:
+            if result.response:
+                add(start_id=result.start_id, response=result.response)
+            else:
+                end = add(start_id=result.start_id, status=result.status)
+                end.empty_response, end.descriptors_unknown = result.response is not None, result.descriptors_unknown
         return frame.SerializeToString()

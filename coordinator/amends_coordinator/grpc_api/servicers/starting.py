@@ -55,7 +55,8 @@ class StartHandler:
         with caller.usage.pending_starts:
             started, definition = await self._store(request, trace.restricted_to(self._propagators), sender=sender)
         stored = started.stored
-        await caller.audit_results(stored.saga.id, definition.name, is_new=started.started)
+        if caller.audit is not None:
+            await caller.audit_results(stored.saga.id, definition.name, is_new=started.started)
         response = pb.StartSagaResponse(started=started.started)
         if wait_s is None:
             write_summary(response.saga, stored, definition)
@@ -67,8 +68,9 @@ class StartHandler:
         self._waiting_bytes += held_bytes
         release_request()
         try:
-            with suppress(LedgerUnavailableError):  # the client must still learn that the saga is durable
-                stored = await self._runner.wait(stored.saga.id, timeout_s=wait_s) or stored
+            stored = await self._runner.wait(stored.saga.id, timeout_s=wait_s) or stored
+        except LedgerUnavailableError:
+            pass  # the client must still learn that the saga is durable
         finally:
             self._waiting_bytes -= held_bytes
         write_with_dead_letters(response.saga, stored, definition)
