@@ -4,6 +4,9 @@ Negotiation costs no extra call. A unary call offers streaming by naming the ins
 Other servers therefore never see the stream RPC, and a method is streamed only after a unary call of it has passed any
 proxy's routes and policies. Streams open in the background, and a call is unary whenever no stream has room for it.
 
+Opening and closing a stream costs what about seven streamed calls save. A stream or a probe therefore opens only for a
+call that follows `BUSY_REPLIES` replies within `BUSY_S`, the last within `SILENCE_S`. Rare calls and bursts stay unary.
+
 A broken stream makes every call written to it unknown, so a call is streamed only if that adds no risk:
 
 * Size limits. A probe first sends as many bytes as a stream may carry. If it fails, calls stay unary.
@@ -19,8 +22,10 @@ for `FALLBACK_S`.
 from __future__ import annotations
 
 import asyncio
+import math
+from collections import deque
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, starmap
 from secrets import token_hex
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -33,7 +38,9 @@ from amends.internal.v1alpha1.call_stream_service_pb2_grpc import CallStreamServ
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
+
+    from amends_coordinator.ports.participants import Reply, Trailers
 
 MAX_CALL_BYTES = 32 << 10
 """A larger call gains little from batching and would delay the calls behind it."""
@@ -41,10 +48,9 @@ MAX_TIMEOUT_S = 60.0
 CALL_OVERHEAD_BYTES = 80  # an upper bound for a call's framing and its cancellation
 PROBE_BYTES = MAX_STREAM_BYTES + 10_000  # a full stream still sends empty frames until its last call ends
 MAX_AGE_S = 2.0
+BUSY_REPLIES, BUSY_S = 16, 1.0
 FALLBACK_S = 600.0
 
-Trailers: TypeAlias = "Iterable[tuple[str, str | bytes]]"
-Reply: TypeAlias = "tuple[bytes, Trailers]"
 _Call: TypeAlias = tuple[str, bytes, str]  # path, request, encoded metadata
 
 
@@ -70,6 +76,7 @@ class CallStreams:
         self._streams: set[CallStream] = set()
         self._probe: asyncio.Task[None] | None = None
         self._probed_id: str | None = None  # the instance whose path is known to carry a full stream
+        self._reply_times_s = deque([-math.inf] * BUSY_REPLIES, maxlen=BUSY_REPLIES)
         self._unary_until_s = 0.0
         self._load_balanced = self._closed = False
 
@@ -77,11 +84,10 @@ class CallStreams:
         self, instance_id: str, path: str, request: bytes, metadata: Sequence[tuple[str, str]], timeout_s: float
     ) -> Reply:
         """Make one call, streamed if possible. Raises `AioRpcError`, `TimeoutError` or `StreamEndedError`."""
-        fits = len(request) < MAX_CALL_BYTES and timeout_s <= MAX_TIMEOUT_S
-        if fits and path in self._paths and (stream := self._stream()) is not None:
-            reply = await stream.call(path, request, metadata, timeout_s)
-            if reply is not None:
-                return reply
+        fits = path in self._paths and len(request) < MAX_CALL_BYTES and timeout_s <= MAX_TIMEOUT_S
+        if fits and (stream := self._stream()) and (reply := await stream.call(path, request, metadata, timeout_s)):
+            self._reply_times_s.append(stream.received_s)
+            return reply
         offer = (CALL_STREAM, instance_id)
         if instance_id.isascii() and instance_id.isprintable():
             metadata = (*metadata, offer)
@@ -110,7 +116,7 @@ class CallStreams:
             if not self._load_balanced:
                 self._unary_until_s = 0.0  # a restart explains a broken stream
         self._paths.add(path)
-        self._stream()
+        self._reply_times_s.append(self._loop.time())
 
     def _stream(self) -> CallStream | None:
         """Return the stream to use, and start opening a successor when one is due."""
@@ -121,14 +127,20 @@ class CallStreams:
         current, now_s = self._current, self._loop.time()
         if now_s < self._unary_until_s or self._closed:
             return None
+        if current is not None and not current.needs_successor(now_s):
+            return current
+        if now_s < self._reply_times_s[0] + BUSY_S and now_s < self._reply_times_s[-1] + SILENCE_S:
+            self._open_next()
+        return current if current is not None and current.is_fresh(now_s) else None
+
+    def _open_next(self) -> None:
+        """Start to open a stream, or the probe that must come before the first one."""
         if self._probed_id != self._instance_id:
             if self._probe is None or self._probe.done():
                 self._probe = asyncio.create_task(self._run_probe(self._instance_id), name="probe call stream")
-            return None
-        if self._next is None and (current is None or current.needs_successor(now_s)):
+        elif self._next is None:
             self._next = CallStream(self._channel, self._instance_id, self._limit_bytes, ended=self._ended)
             self._streams.add(self._next)
-        return current if current is not None and current.is_fresh(now_s) else None
 
     async def _run_probe(self, instance_id: str) -> None:
         call = _open_calls(self._channel, instance_id, timeout_s=HANDSHAKE_TIMEOUT_S)
@@ -150,6 +162,7 @@ class CallStreams:
 
     def _fall_back(self, *, misrouted: bool) -> None:
         self._unary_until_s, self._load_balanced, self._probed_id = self._loop.time() + FALLBACK_S, misrouted, None
+        self._current = self._next = None  # they close when idle
 
     def _ended(self, stream: CallStream) -> None:
         self._streams.discard(stream)
@@ -175,7 +188,7 @@ class CallStream(ClientStream[_Call, pb.CallResult, pb.OpenCallsResponse]):
         self.instance_id, self._limit_bytes, self._on_end = instance_id, limit_bytes, ended
 
     def needs_successor(self, now_s: float) -> bool:
-        return self.is_half_full or now_s > self._opened_s + MAX_AGE_S / 2 or not self.is_fresh(now_s)
+        return self.is_half_full or now_s > self._opened_s + MAX_AGE_S / 2 or now_s >= self.received_s + SILENCE_S
 
     def is_fresh(self, now_s: float) -> bool:
         """Whether the stream is young enough, and has received a frame recently enough, to take a call."""
@@ -192,7 +205,7 @@ class CallStream(ClientStream[_Call, pb.CallResult, pb.OpenCallsResponse]):
         if not self.has_room(size_bytes):
             return None
         result = await self.submit((path, request, headers), size_bytes, timeout_s)
-        trailers = [_trailer(*pair) for pair in result.trailers.items()] if result.trailers else []
+        trailers = tuple(starmap(_trailer, result.trailers.items())) if result.trailers else ()
         if result.code:
             code = STATUS_CODES.get(result.code, grpc.StatusCode.UNKNOWN)
             raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailers), result.message)

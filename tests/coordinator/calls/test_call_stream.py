@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -18,7 +19,7 @@ from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.support.nginx import nginx
 from tests.support.participant.attempts import Directory, listening
 from tests.support.participant.calls import RESERVE, SERVICE, Inventory
-from tests.support.participant.transports import calling, frames, transport, until_streamed
+from tests.support.participant.transports import calling, count_frames, frames, transport, until_streamed
 from tests.support.waiting import eventually
 
 __all__ = ["frames", "transport"]
@@ -293,6 +294,79 @@ async def test_silent_or_old_stream_takes_no_more_calls(frames, monkeypatch, lim
     async with streaming(frames) as (call, _, _):
         monkeypatch.setattr(call_stream, limit, 0)
         assert ((await call()).outcome, frames) == (Outcome.SUCCEEDED, [])
+
+
+class Traffic:
+    """Counts what a coordinator sends. Its clock for choosing a transport moves only when the test moves it."""
+
+    def __init__(self, monkeypatch):
+        self.now_s, self.unary_calls, self.streams, self.frames = 0.0, 0, 0, count_frames(monkeypatch)
+        self._monkeypatch = monkeypatch
+        unary_call, open_calls = call_stream.unary_call, call_stream._open_calls
+
+        def counted_call(*arguments):
+            self.unary_calls += 1
+            return unary_call(*arguments)
+
+        def counted_stream(*arguments, **options):
+            self.streams += 1
+            return open_calls(*arguments, **options)
+
+        monkeypatch.setattr(call_stream, "unary_call", counted_call)
+        monkeypatch.setattr(call_stream, "_open_calls", counted_stream)
+
+    @asynccontextmanager
+    async def calling(self):
+        """Yield a function that makes some calls at once, after a pause."""
+        async with participant(Handler()) as server, grpc.aio.insecure_channel(server.address) as channel:
+            streams = call_stream.CallStreams(channel, receive_limit_bytes=1 << 20)
+            streams._loop = SimpleNamespace(time=lambda: self.now_s)
+            self._use_clock_in_streams()
+
+            async def call(after_s, count=1):
+                self.now_s += after_s
+                arguments = (server.instance_id, f"/{RESERVE}", b"", [("x-test", "1")], 30)
+                await asyncio.gather(*(streams.call(*arguments) for _ in range(count)))
+                await eventually(lambda: is_settled(streams), what="the probe ends and the stream opens")
+
+            yield call
+            await streams.close()
+
+    def _use_clock_in_streams(self):
+        def setter(stream, name, value):
+            object.__setattr__(stream, name, self.now_s if name in {"received_s", "_opened_s"} else value)
+
+        self._monkeypatch.setattr(call_stream.CallStream, "__setattr__", setter)
+
+
+def is_settled(streams):
+    return (streams._probe is None or streams._probe.done()) and (streams._next is None or streams._next.is_open)
+
+
+@pytest.mark.parametrize(
+    ("pauses_s", "at_once"),
+    [([0.6], 1), ([0.1], 1), ([0.6, 0.01, 0.01], 1), ([0.6], 40)],
+    ids=["rare calls", "slow steady calls", "rare sagas", "rare bursts"],
+)
+async def test_low_traffic_opens_no_stream(monkeypatch, pauses_s, at_once):
+    traffic = Traffic(monkeypatch)
+    async with traffic.calling() as call:
+        for pause_s in pauses_s * 20:
+            await call(pause_s, at_once)
+    assert (traffic.streams, traffic.unary_calls) == (0, 20 * len(pauses_s) * at_once)
+
+
+async def test_consecutive_calls_share_a_stream_each_second_and_none_after_they_become_rare(monkeypatch):
+    traffic = Traffic(monkeypatch)
+    async with traffic.calling() as call:
+        for _ in range(250):
+            await call(0.01)
+        unary_count = call_stream.BUSY_REPLIES + 1  # the last one starts the probe
+        assert (traffic.unary_calls, traffic.frames) == (unary_count, [1] * (250 - unary_count))
+        assert traffic.streams == 1 + 3
+        for _ in range(10):
+            await call(0.6)
+    assert (traffic.streams, traffic.unary_calls) == (1 + 3, unary_count + 10)
 
 
 async def test_instances_that_share_an_address_get_unary_calls(frames, monkeypatch):

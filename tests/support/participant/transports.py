@@ -22,6 +22,7 @@ def keep_streams_fresh(monkeypatch):
     """Let a stream take calls however long a busy machine delays the test."""
     monkeypatch.setattr(call_stream, "MAX_AGE_S", 600)
     monkeypatch.setattr(call_stream, "SILENCE_S", 600)
+    monkeypatch.setattr(call_stream, "BUSY_S", 600)
 
 
 def force_transport(monkeypatch, name):
@@ -37,7 +38,9 @@ def force_transport(monkeypatch, name):
 
     async def stream(self, instance_id, path, *call):
         offer = ("amends-call-stream", instance_id)
-        self._negotiate(path, offer, [offer])
+        for _ in range(call_stream.BUSY_REPLIES):
+            self._negotiate(path, offer, [offer])
+        self._stream()
         while not self._probe.done() or (self._next is not None and not self._next.is_open):
             await pause()
         return await negotiated(self, instance_id, path, *call)
