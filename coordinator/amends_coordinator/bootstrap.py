@@ -110,6 +110,8 @@ async def serve(
         await to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, application=embedding.application)
     exports = await to_thread(_open_exports, settings, embedded=embedding is not None)
     server = ApiServer(api_settings(settings, security, embedding))
+    if embedding is not None:
+        embedding.open_direct_api(server)
     try:
         await _serve_incarnations(
             settings,
@@ -123,6 +125,8 @@ async def serve(
         )
     finally:
         await server.stop(0)
+        if embedding is not None:
+            await embedding.close_direct_api()
         if exports is not None:
             await to_thread(exports.close)
 

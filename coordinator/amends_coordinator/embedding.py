@@ -16,7 +16,10 @@ from amends_coordinator.settings import Settings, SettingsError
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
+    import grpc
+
     from amends_coordinator.engine.registry.announcements import Announcement
+    from amends_coordinator.ports.participants import DirectTransport
 
 _SERVER_PREFIXES = ("tls_", "jwt_", "log_")
 _SERVER_SETTINGS = frozenset({
@@ -35,13 +38,19 @@ class Embedding:
         api_address: The `unix:` address that the API listens on instead of a port.
         cli_address: The address for commands in the log. It survives restarts.
         participant: The application's services. They are already listening.
+        call_participant: Calls them without their socket. None if there are no services.
         stop_participant: Awaited at shutdown, after the engine has drained and before the API closes.
+        open_direct_api: Receives the API's handlers, which the application may then call without their socket.
+        close_direct_api: Ends those calls. It is awaited at least once, when the API has closed.
     """
 
     api_address: str
     cli_address: str = ""
     participant: Announcement
+    call_participant: DirectTransport | None
     stop_participant: Callable[[], Awaitable[None]]
+    open_direct_api: Callable[[grpc.GenericRpcHandler], None]
+    close_direct_api: Callable[[], Awaitable[None]]
 
     @property
     def application(self) -> Application:
@@ -49,6 +58,11 @@ class Embedding:
         return Application(
             name=self.participant.participant, code_version=version, services=frozenset(self.participant.services)
         )
+
+    @property
+    def direct_transports(self) -> Mapping[str, DirectTransport]:
+        """The transport for each address in this process."""
+        return {} if self.call_participant is None else {self.participant.address: self.call_participant}
 
     @property
     def ledger_name(self) -> str:

@@ -101,6 +101,7 @@ class Coordinator:
             on_exception=self._logs.handler_raised if isinstance(self._logs, EventFeed) else None,
             secrets=secrets,
             tls=security.participant_tls,
+            direct={} if embedding is None else embedding.direct_transports,
         )
         reflection = Reflection(secrets=secrets, payload_limit_bytes=settings.payload_limit_bytes)
         statics = StaticParticipants(registry=self._registry, describing=reflection)
@@ -186,6 +187,7 @@ class Coordinator:
             await self._engine.stop(grace_s)
             await self._embedding.stop_participant()
             await self._server.stop(0)
+            await self._embedding.close_direct_api()
         await self._close()
 
     async def abandon(self) -> None:

@@ -10,7 +10,7 @@ from amends._shared import headers
 from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, SUCCEEDED, send
 from amends_coordinator.calls.call_stream import unary_call
 from amends_coordinator.calls.capacity import Capacity, Line, WithdrawnError
-from amends_coordinator.calls.channels import Channels
+from amends_coordinator.calls.channels import FRAMING_BYTES, Channels
 from amends_coordinator.calls.routes import Routes
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.budget import NO_ANSWER_CODES
@@ -21,14 +21,14 @@ from amends_coordinator.definitions.errors import listing
 from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from amends._shared.tls.files import TlsMaterial, WatchedFiles
     from amends_coordinator.calls.capacity import Slot
     from amends_coordinator.calls.routes import Route
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import InstanceRow
-    from amends_coordinator.ports.participants import CallRequest, Directory
+    from amends_coordinator.ports.participants import CallRequest, Directory, DirectTransport
 
 
 class GrpcParticipants:
@@ -44,6 +44,7 @@ class GrpcParticipants:
         capacity: limits concurrent calls. By default this node uses all of it.
         call_streams: whether calls to SDK participants may be batched on streams.
         on_exception: receives a call and its `AttemptResult.exception`, if it has one.
+        direct: replaces the channel for the calls to each address. The channel still tells whether its server is up.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only dependencies
@@ -59,7 +60,10 @@ class GrpcParticipants:
         capacity: Capacity | None = None,
         call_streams: bool = True,
         on_exception: Callable[[CallRequest, str], None] | None = None,
+        direct: Mapping[str, DirectTransport] | None = None,
     ) -> None:
+        limit_bytes = payload_limit_bytes + FRAMING_BYTES
+        self._direct = {address: partial(call, limit_bytes=limit_bytes) for address, call in (direct or {}).items()}
         self._call_streams, self._on_exception = call_streams, on_exception
         self._directory, self._routes = directory, Routes(directory)
         self._clock = clock
@@ -141,7 +145,9 @@ class GrpcParticipants:
             timeout_us = min(request.timeout_us, request.deadline_time - now)
             if timeout_us < MIN_TIMEOUT_US:
                 return _not_sent("the deadline passed before the call could be sent")
-            if route.may_stream and request.attempt == 1 and self._call_streams:  # a retry needs balancing
+            if route.instance.address in self._direct:
+                transport = self._direct[route.instance.address]
+            elif route.may_stream and request.attempt == 1 and self._call_streams:  # a retry needs balancing
                 transport = partial(connection.streams.call, route.instance.instance_id)
             else:
                 transport = partial(unary_call, connection.channel)

@@ -24,6 +24,14 @@ Transport: TypeAlias = "Callable[[str, bytes, Sequence[tuple[str, str]], float],
 """Makes one call from its path, request, metadata and timeout in seconds. An error status raises `AioRpcError`."""
 
 
+class DirectTransport(Protocol):
+    """A `Transport` to a participant in this process. A response above `limit_bytes` fails as on a channel."""
+
+    async def __call__(
+        self, path: str, request: bytes, metadata: Sequence[tuple[str, str]], timeout_s: float, *, limit_bytes: int
+    ) -> Reply: ...
+
+
 class CallRequest(NamedTuple):
     """One attempt of a call. It is a tuple because a frozen dataclass takes three times as long to create.
 

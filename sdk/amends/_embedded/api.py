@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import threading
 import traceback
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from amends._client.client import SagaClient
 from amends._client.loop_thread import process_loop
@@ -16,7 +17,9 @@ from amends._client.sync_client import SyncSagaClient
 from amends._connection.green_threads import refuse_green_threads
 from amends._embedded.node import Node, Options, identify
 from amends._embedded.sockets import address_of, link_path
+from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends.errors import ClientClosedError, EmbeddedError
+from amends.v1.saga_service_pb2 import StartSagaRequest, StartSagaResponse
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
 DEFAULT_NAME = "amends-embedded"
 """The coordinator knows this name too. It hands this participant's calls to whichever one has replaced it."""
 EXIT_CHECK_S = 0.1
+START_SAGA = "/amends.v1.SagaService/StartSaga"
 
 
 @asynccontextmanager
@@ -124,7 +128,7 @@ def embedded_address(url: str, *, settings: Mapping[str, object] | None = None) 
 
 
 class _Client(SagaClient):
-    """Fails at once when the node is gone, instead of retrying."""
+    """Starts sagas with direct calls. Fails at once when the node is gone, instead of retrying."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(node.address)
@@ -132,7 +136,25 @@ class _Client(SagaClient):
 
     def _connect(self) -> None:
         super()._connect()
-        super()._connection().notices.cli_address = self._node.cli_address
+        transport = super()._connection()
+        transport.notices.cli_address = self._node.cli_address
+        transport.batcher.min_in_flight = sys.maxsize  # A direct start is cheaper than a batched one.
+        stub: Any = transport.sagas
+        stub.StartSaga = partial(self._start_directly, stub.StartSaga)
+
+    async def _start_directly(
+        self,
+        over_socket: grpc.aio.UnaryUnaryMultiCallable[StartSagaRequest, StartSagaResponse],
+        request: StartSagaRequest,
+        *,
+        timeout: float,
+        metadata: tuple[tuple[str, str], ...],
+    ) -> StartSagaResponse:
+        """A large request uses the socket, where gRPC limits its size and the coordinator chooses when to read it."""
+        if self._node.api is None or request.ByteSize() > SMALL_REQUEST_BYTES:
+            return await over_socket(request, timeout=timeout, metadata=metadata)
+        response, _ = await self._node.api.call(START_SAGA, request.SerializeToString(), metadata, timeout)
+        return StartSagaResponse.FromString(response)
 
     def _connection(self) -> Transport:
         self._node.check_usable()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from amends._client.loop_thread import EMBEDDED_NODES
 from amends._connection.channel import open_channel
+from amends._embedded.direct import DirectCalls, api_selector
 from amends._embedded.participant import LocalServer
 from amends._embedded.sockets import NodeSockets, address_of, log
 from amends._shared.tracing import untraced
@@ -44,6 +45,8 @@ CHECK_WAIT_S = 2.0
 """A start waits this long for the comparison of its code with the unfinished sagas, which then goes on beside it."""
 PARTICIPANT_GRACE_S = 1.0
 """The engine has already waited for the calls in flight."""
+API_GRACE_S = 0.5
+"""Direct starts get as long to end as the API's gRPC server gives its calls."""
 
 _SQLITE_ADVICE = (
     "A SQLite ledger serves one embedded coordinator. Use one worker, or a postgresql:// URL for several. Other "
@@ -103,6 +106,7 @@ class Node:
         self._started, self._stop_requested, self._stopping = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
+        self.api: DirectCalls | None = None  # set while the coordinator serves
 
     @property
     def inherited(self) -> bool:
@@ -196,7 +200,10 @@ class Node:
             api_address=self.address,
             cli_address=self.cli_address,
             participant=self._announcement(),
+            call_participant=None if self._server.direct is None else self._server.direct.call,
             stop_participant=self._server.stop,
+            open_direct_api=self._open_api,
+            close_direct_api=self._close_api,
         )
         loop = asyncio.get_running_loop()
         limit_s = loop.time() + self._settings.stop_grace_s + LOCK_SLACK_S
@@ -213,6 +220,15 @@ class Node:
                 await asyncio.sleep(LOCK_RETRY_S)
             else:
                 return
+
+    def _open_api(self, server: grpc.GenericRpcHandler) -> None:
+        self.api = DirectCalls(api_selector(server))
+
+    async def _close_api(self) -> None:
+        """Also drop the reference to gRPC's server, which must be freed before the interpreter exits."""
+        api, self.api = self.api, None
+        if api is not None:
+            await api.close(API_GRACE_S)
 
     async def _stop_serving(self, serving: asyncio.Task[None], ready: asyncio.Event) -> None:
         if not ready.is_set():

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from amends._embedded.direct import DirectCalls
+from amends._shared.tracing import outside_trace
 from amends.errors import EmbeddedError
 from amends.participant.registration import new_instance_id
 from amends.participant.server import ParticipantServer
@@ -15,10 +17,21 @@ if TYPE_CHECKING:
 
 
 class LocalServer(ParticipantServer):
-    """Listens on a Unix socket. It does not register: the node receives `request` directly."""
+    """Listens on a Unix socket, and takes `direct` calls. It does not register: the node receives `request`."""
 
     socket_address = ""
     request = RegisterParticipantRequest()
+    direct: DirectCalls | None = None
+
+    async def start(self) -> None:
+        await super().start()
+        with outside_trace():  # as the gRPC server's handlers
+            self.direct = DirectCalls(self._started().streams.select)
+
+    async def stop(self) -> None:
+        if self.direct is not None:
+            await self.direct.close(self._stop_grace_s)
+        await super().stop()
 
     def _listen(self, server: grpc.aio.Server) -> int:
         try:
