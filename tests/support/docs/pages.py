@@ -7,6 +7,14 @@ from tests.support.processes import CHECKOUT
 README = CHECKOUT / "README.md"
 DOCS = CHECKOUT / "docs"
 TUTORIAL = DOCS / "tutorial" / "separate-coordinator.md"
+BLOCK = re.compile(r"^(?:`(\w+\.\w+)`\n\n)?```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def apply_diff(file, diff):
+    before, after = ("".join(f"{line[1:]}\n" for line in diff.splitlines() if line[0] != mark) for mark in "+-")
+    text = file.read_text("utf-8")
+    assert text.count(before) == 1, before
+    file.write_text(text.replace(before, after), "utf-8")
 
 
 def blocks(page, language):

@@ -4,8 +4,7 @@ import re
 
 import pytest
 
-from tests.support.docs.pages import DOCS, matches
-from tests.system.docs.test_tutorial import BLOCK, apply_diff
+from tests.support.docs.pages import BLOCK, DOCS, apply_diff, matches
 
 
 @pytest.mark.timeout(300)

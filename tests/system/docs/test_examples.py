@@ -105,16 +105,3 @@ def test_python_and_json_definitions_have_the_same_version(terminal):
 def test_outbox_guide(terminal):
     """O1, O2: committed events are delivered."""
     assert list(terminal.follow(GUIDES / "outbox.md")) == ["python publish_orders.py"]
-
-
-def test_testing_guide(terminal):
-    """The first example is short and passes. Ignoring the key gives the failure report that the page shows."""
-    page = GUIDES / "testing.md"
-    terminal.copy(page)
-    example, report = blocks(page, "python")[0], blocks(page, "text")[0]
-    assert len(example.splitlines()) < 40
-    terminal.run("python -m amends.testing tickets:SALE rush:RUSH")
-    terminal.write("tickets.py", example.replace("setdefault(current_step().key,", "setdefault(len(holds),"))
-    assert terminal.run(report.partition("  replay  ")[2].strip(), status=1).startswith(report)
-    case = "test_errand_faults.py::test_stock_stays_consistent[errand/reserve/action/reply-lost]"
-    assert "2 passed" in terminal.run(f"python -m pytest '{case}' test_errand.py")

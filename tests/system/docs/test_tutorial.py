@@ -10,18 +10,9 @@ import signal
 
 import pytest
 
-from tests.support.docs.pages import CHECKOUT, DOCS, TUTORIAL, matches
+from tests.support.docs.pages import BLOCK, CHECKOUT, DOCS, TUTORIAL, apply_diff, matches
 
 pytestmark = pytest.mark.slow
-
-BLOCK = re.compile(r"^(?:`(\w+\.\w+)`\n\n)?```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-
-
-def apply_diff(file, diff):
-    before, after = ("".join(f"{line[1:]}\n" for line in diff.splitlines() if line[0] != mark) for mark in "+-")
-    text = file.read_text("utf-8")
-    assert text.count(before) == 1, before
-    file.write_text(text.replace(before, after), "utf-8")
 
 
 def run(terminal, command, shown):
