@@ -55,6 +55,7 @@ class Subscription:
         self.reloads = reloads
         self.is_sending = False
         self.wakes = wakes
+        self._latest_wakes = False
         self._table, self._saga_id = table, saga_id
         self._error: Exception | None = None
         self._changed: asyncio.Future[None] | None = None
@@ -73,7 +74,8 @@ class Subscription:
         """Keep `stored` if it is newer. Versions may arrive in any order."""
         if stored.version > self.version and (self.takes_outlines or not stored.omitted_bytes):
             self.latest, self.version = stored, stored.version
-            if self.wakes(stored.saga):
+            self._latest_wakes = self.wakes(stored.saga)
+            if self._latest_wakes:
                 self._wake()
             elif self.reloads and stored.saga.payload_bytes > LARGE_BYTES:
                 self.latest = None  # a saga that leaves memory must not stay there for its waiters
@@ -97,7 +99,7 @@ class Subscription:
     async def newer_than(self, version: int) -> StoredSaga:
         """Wait for a higher version that satisfies `wakes`, or raise the error passed to `fail`."""
         while self._error is None:
-            if self.latest is not None and self.version > version and self.wakes(self.latest.saga):
+            if self.latest is not None and self.version > version and self._latest_wakes:
                 return self.latest
             self._changed = asyncio.get_running_loop().create_future()
             await self._changed
@@ -150,8 +152,8 @@ class WatchHub:
     async def wait(self, saga_id: SagaId, *, timeout_s: float, step: StepName | None = None) -> StoredSaga | None:
         """See `SagaRunner.wait`."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        ends_wait = has_outcome if step is None else partial(_has_result, step)
-        with self.subscribe(saga_id, ends_wait, takes_outlines=True, reloads=True) as subscription:
+        wakes = ends_wait if step is None else partial(_has_result, step)
+        with self.subscribe(saga_id, wakes, takes_outlines=True, reloads=True) as subscription:
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
             exists = await self._snapshot(saga_id, subscription, may_lag=True) is not None
             if exists and not self._stopping and (stored := await subscription.until(deadline_s)) is not None:
@@ -298,13 +300,13 @@ class WatchHub:
             task.result()  # an unexpected error goes to the loop's exception handler
 
 
-def has_outcome(saga: Saga) -> bool:
+def ends_wait(saga: Saga) -> bool:
     """Whether a wait for the saga is over."""
     return saga.state in WAIT_STATES
 
 
 def _has_result(step: StepName, saga: Saga) -> bool:
-    return saga.state in WAIT_STATES or saga.result_of(step) is not None
+    return ends_wait(saga) or saga.result_of(step) is not None
 
 
 def _is_finished(saga: Saga) -> bool:

@@ -79,7 +79,7 @@ def serialize_response(
 
 def to_bytes(response: Message) -> bytes:
     """Serialize a response. This may empty it."""
-    if (name := _saga_field(type(response))) is None:
+    if (name := _saga_field(response.DESCRIPTOR)) is None:
         return response.SerializeToString()
     sagas = [getattr(response, name)] if name == "saga" else getattr(response, name)
     if not sagas or len(sagas[-1].output.value) <= CHUNK_BYTES:  # a large saga ends its page
@@ -91,8 +91,8 @@ def to_bytes(response: Message) -> bytes:
 
 
 @cache
-def _saga_field(response_class: type[Message]) -> str | None:
-    return next((name for name in ("saga", "sagas") if name in response_class.DESCRIPTOR.fields_by_name), None)
+def _saga_field(descriptor: Any) -> str | None:  # Any: each protobuf runtime has its own class
+    return next((name for name in ("saga", "sagas") if name in descriptor.fields_by_name), None)
 
 
 def saga_parts(saga: saga_pb2.Saga) -> list[bytes]:

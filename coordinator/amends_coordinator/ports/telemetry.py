@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 class Telemetry(Protocol):
     """Receives each engine event once. Saga ids and error texts belong in logs, never in metric labels."""
 
+    records_attempts: bool
+    """Whether the engine must call `attempt_ended`."""
+
     def saga_started(self, saga: Saga) -> None:
         """A saga is durable."""
         ...

@@ -25,6 +25,8 @@ _log = get_logger("amends")
 class ExportingTelemetry:
     """Forwards each event to `inner`, then records it. Export errors never reach the engine."""
 
+    records_attempts = True
+
     def __init__(self, inner: Telemetry, *, metrics: Metrics, traces: SagaTraces | None) -> None:
         self._inner, self._metrics, self._traces = inner, metrics, traces
         self._error_logged = False

@@ -38,6 +38,8 @@ TEXT_LIMIT = 2_048
 class LogTelemetry:
     """Implements the telemetry port with log lines."""
 
+    records_attempts = False
+
     def __init__(self, logger: FilteringBoundLogger | None = None, *, cli_address: str = "") -> None:
         self._cli_address = cli_address
         self._log: FilteringBoundLogger = get_logger("amends") if logger is None else logger

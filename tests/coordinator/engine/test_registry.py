@@ -191,6 +191,19 @@ async def test_changed_address_is_stored_immediately(bench: Bench) -> None:
     assert [row.address for row in again.instances(service=SERVICE, participant="")] == ["127.0.0.1:2"]
 
 
+async def test_type_sources_follow_registrations_and_expired_leases(bench: Bench) -> None:
+    def names() -> list[str]:
+        return [source.name for source in bench.registry.type_sources()]
+
+    await bench.registry.announce(announcement("a"))
+    assert names() == ["a"]
+    bench.clock.advance(LEASE_US // 2)
+    await bench.registry.announce(announcement("b"))
+    assert names() == ["a", "b"]
+    bench.clock.advance(LEASE_US // 2)
+    assert names() == ["b", "a"], "live participants come first"
+
+
 async def test_withdrawal_is_immediate_and_durable(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     await bench.registry.withdraw("shop", "i-1")

@@ -1,6 +1,7 @@
 """A call goes only to an instance whose code can serve all of it."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from google.protobuf.message_factory import GetMessageClass
@@ -152,3 +153,26 @@ async def test_renewal_without_descriptors_keeps_the_code_version():
 def test_invalid_declaration_is_refused(declared):
     with pytest.raises(DefinitionError, match="__amends_removed__"):
         version(f"__amends_removed__ {declared}")
+
+
+async def test_undoubted_versions_last_until_the_registry_changes():
+    ledger, code = MemoryLedger(), version(CURRENCY)
+    await ledger.open("n", plans=Catalog().plan)
+    registry = Registry(ledger=ledger, clock=ManualClock(), telemetry=Telemetry(), lease_us=9**9)
+    router, resolved = VersionRouter(registry, has_embedded_peers=False), resolve(code.module.saga.definition())
+    definition = CompiledDefinition(resolved, Schema(resolved.descriptors), ledger_name="")
+    given = {"step": "charge", "direction": Direction.ACTION, "method": f"{SERVICE}/Charge", "participant": "till"}
+    call, request = SimpleNamespace(**given), CallRequest(**dict.fromkeys(CallRequest._fields, ()) | given)
+
+    def routed_and_remembered():
+        assert router.undoubted_versions(call, definition) is None
+        return router.route(request, b"", definition)[0].code_versions, router.undoubted_versions(call, definition)
+
+    await registry.announce(code.announcement("new"))
+    routed, remembered = routed_and_remembered()
+    assert len(routed) == 1
+    assert remembered == routed
+    await registry.announce(version().announcement("old"))
+    assert routed_and_remembered()[1] is None, "the old code lacks a field, so each request must be checked"
+    await registry.withdraw("till", "old")
+    assert routed_and_remembered() == (routed, routed)

@@ -1,7 +1,6 @@
 """A driver's wake-up timer, on the event loop that a coordinator uses."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -16,11 +15,10 @@ def test_overdue_timer_is_kept_when_it_is_set_again():
 
     async def main():
         driver, woken = object.__new__(Driver), asyncio.Queue()
-        driver._context = SimpleNamespace(clock=SimpleNamespace(now=lambda: 2))
         driver._wake_time, driver._timer, driver._wake = 1, None, lambda: woken.put_nowait(None)
-        driver._set_timer()
+        driver._set_timer(2)
         first = driver._timer
-        driver._set_timer()
+        driver._set_timer(2)
         assert driver._timer is first
         await asyncio.wait_for(woken.get(), 30)
 

@@ -100,6 +100,7 @@ class Telemetry:
 
     plant: Callable[[str], None] = lambda _: None
     failures: list[BaseException] = field(default_factory=list[BaseException])
+    records_attempts: bool = True
     outages: int = 0
     announced: list[str] = field(default_factory=list[str])
     left: list[str] = field(default_factory=list[str])

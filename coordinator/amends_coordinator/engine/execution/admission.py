@@ -13,7 +13,7 @@ from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import max_queue_wait_us
 from amends_coordinator.engine.execution.quotas import OTHER_CODE, quota_name
-from amends_coordinator.engine.execution.requests import service_of
+from amends_coordinator.engine.execution.requests import call_request, service_of
 from amends_coordinator.engine.memory.responses import Route
 from amends_coordinator.ports.participants import FULL
 from amends_coordinator.sizes import LARGE_BYTES
@@ -21,8 +21,9 @@ from amends_coordinator.sizes import LARGE_BYTES
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable
 
+    from amends_coordinator.core.model.effects import Call
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.ids import SagaId, StepName
+    from amends_coordinator.core.model.ids import Instant, SagaId, StepName
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -116,25 +117,29 @@ class Admission:
         return self.reservation.waits_for(saga, names, size_bytes)
 
     async def attempt(
-        self, saga: Saga, intent: Intent, request: CallRequest, definition: CompiledDefinition, denied: Answer
+        self, saga: Saga, intent: Intent, effect: Call, now: Instant, definition: CompiledDefinition, denied: Answer
     ) -> tuple[AttemptResult, str, bool]:
         """Send an attempt unless something keeps it back. `denied` is its result if it got no memory.
 
         Return its result, the name of its quota, and whether it was held. The time of a held attempt is not charged.
         """
-        context, reservation = self._context, self.reservation
+        context, reservation, router = self._context, self.reservation, self._context.router
+        if saga.client is not None:
+            definition = definition.for_saga(saga)
+        versions = None if router is None else router.undoubted_versions(intent, definition)
+        request, answer = call_request(saga, intent, effect, now, definition, context, versions), denied
+        plan_name = saga.plan.name
+        del saga  # a slow call must not keep this version in memory while others of a fan-out end
         if len(reservation.names) == 1:
             name = reservation.names[0]
         else:
             name = quota_name(request.participant, service_of(request.method), context.directory)
-        answer = denied
-        if context.router is not None:
-            request, mismatch = context.router.route(request, intent.request, definition)
-            if mismatch is not None:
-                answer = denied or mismatch
-                if name.endswith(OTHER_CODE):  # a call that waits throttles only the quota of such calls
-                    reservation.record_answer(name, mismatch)
-        if (context.holds.active or self.share.is_leaving) and (held := self._held(saga, request)):
+        if versions is None and router is not None:
+            request, mismatch = router.route(request, intent.request, definition)
+            answer = denied or mismatch
+            if mismatch is not None and name.endswith(OTHER_CODE):  # it throttles only the quota of such calls
+                reservation.record_answer(name, mismatch)
+        if (context.holds.active or self.share.is_leaving) and (held := self._held(plan_name, request)):
             return held, name, True
         if answer is None and (self.draining or reservation.denied):
             answer = self._refusal(name)
@@ -145,13 +150,13 @@ class Admission:
             response, limited = answer.response, self.memory_reservations
             if response is not None and (len(response) > LARGE_BYTES or (limited and intent.key in limited)):
                 context.responses.record(request.method, len(response))
-        if answer.outcome is _NOT_SENT and (held := self._held(saga, request)):  # a new hold may have withdrawn it
+        if answer.outcome is _NOT_SENT and (held := self._held(plan_name, request)):  # a new hold may have withdrawn it
             return held, name, True
         return answer, name, False
 
-    def _held(self, saga: Saga, request: CallRequest) -> Answer:
+    def _held(self, plan_name: str, request: CallRequest) -> Answer:
         """Return the result of an attempt that a hold or a lack of memory keeps back at no cost, or None."""
-        answer = self._context.holds.answer(saga, request) if self._context.holds.active else None
+        answer = self._context.holds.answer(plan_name, request) if self._context.holds.active else None
         if answer is None and self.share.is_leaving:
             return AttemptResult(outcome=_NOT_SENT, message=_MEMORY_FULL)
         return answer

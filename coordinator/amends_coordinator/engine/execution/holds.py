@@ -68,9 +68,9 @@ class ActiveHolds:
             or self.active.get(HoldKey(HoldScope.PARTICIPANT, participant))
         )
 
-    def answer(self, saga: Saga, request: CallRequest) -> AttemptResult | None:
+    def answer(self, definition: str, request: CallRequest) -> AttemptResult | None:
         """Return the result of an attempt that is held, or None if it may be sent."""
-        hold = self.covering(saga.plan.name, request.participant or self._stopped_participant(request.method))
+        hold = self.covering(definition, request.participant or self._stopped_participant(request.method))
         if hold is None:
             return None
         return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue.name}: {hold.reason}"))

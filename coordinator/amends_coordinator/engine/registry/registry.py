@@ -84,6 +84,11 @@ class Registry:
         self._corrected: dict[InstanceRow, InstanceRow] = {}
         self._type_sources: tuple[int, int, tuple[TypeSource, ...]] = (-1, 0, ())  # a generation and an expiry time
 
+    @property
+    def generation(self) -> int:
+        """Changes with every change of the participants or their instances, other than the expiry of a lease."""
+        return self._known.generation
+
     async def open(self) -> None:
         """Read the ledger for the first time."""
         await self.history.load()

@@ -33,6 +33,7 @@ from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.participants import capable_instances
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.model.saga import Intent
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.definitions.versions.code import Code
     from amends_coordinator.definitions.versions.differences import Path
@@ -64,6 +65,8 @@ class VersionRouter:
     def __init__(self, registry: Registry, *, has_embedded_peers: bool) -> None:
         self._registry, self._history, self._has_embedded_peers = registry, registry.history, has_embedded_peers
         self._codes = registry.history.codes
+        self._generation = registry.generation
+        self._undoubted: dict[tuple[object, ...], frozenset[str]] = {}
         self._doubts = lru_cache(CACHED_COMPARISONS)(self._find_doubts)
 
     def is_behind(self, loaded_s: float) -> bool:
@@ -78,6 +81,13 @@ class VersionRouter:
             except LedgerUnavailableError:
                 await asyncio.sleep(LEDGER_RETRY_DELAY_S)
 
+    def undoubted_versions(self, call: Intent, definition: CompiledDefinition) -> frozenset[str] | None:
+        """Return a call's `code_versions` if `route` has found that all can serve any such call, or else None."""
+        if self._generation != self._registry.generation or self._codes is not self._history.codes:
+            return None
+        reads = () if call.direction is _COMPENSATION else definition.response_reads(call.step)
+        return self._undoubted.get((call.participant, call.method, call.direction, reads))
+
     def route(
         self, request: CallRequest, stored: bytes, definition: CompiledDefinition
     ) -> tuple[CallRequest, AttemptResult | None]:
@@ -85,13 +95,12 @@ class VersionRouter:
         instances = self._registry.instances(service=request.method.partition("/")[0], participant=request.participant)
         if not (request.participant and instances):
             return request, None
-        if self._codes is not self._history.codes:
-            self._codes = self._history.codes
-            self._doubts.cache_clear()
+        self._drop_stale_results()
         reads = () if request.direction is _COMPENSATION else definition.response_reads(request.step)
         versions = frozenset(map(_code_version, instances))
         doubts = self._doubts(instances[0].participant, versions, request.method, request.direction, reads)
         if not doubts:
+            self._undoubted[request.participant, request.method, request.direction, reads] = versions
             return request._replace(code_versions=versions), None
         checked: set[int] = set()
         found = ((version, each.mismatch or _mismatch(each.differences, stored, checked)) for version, each in doubts)
@@ -108,6 +117,16 @@ class VersionRouter:
         text = f"waiting for an instance of {request.participant} that can serve this call: {subject} "
         message = clean_text(text + mismatches[version])
         return request, AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=CODE_MISMATCH + version)
+
+    def _drop_stale_results(self) -> None:
+        """A lease that expires changes no result, because the remaining instances are among those that were checked."""
+        if self._codes is not self._history.codes:
+            self._codes = self._history.codes
+            self._doubts.cache_clear()
+        elif self._generation == self._registry.generation and len(self._undoubted) < CACHED_COMPARISONS:
+            return
+        self._generation = self._registry.generation
+        self._undoubted.clear()
 
     def _find_doubts(
         self, participant: str, versions: frozenset[str], method: str, direction: Direction, reads: tuple[Path, ...]

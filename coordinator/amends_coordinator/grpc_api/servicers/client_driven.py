@@ -36,7 +36,7 @@ from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.definitions.validation.counts import MAX_ENTRIES, TOO_MANY_ENTRIES, require_step_count
 from amends_coordinator.definitions.validation.step_order import STEP_NAME
-from amends_coordinator.engine.watch import WAIT_STATES
+from amends_coordinator.engine.watch import ends_wait
 from amends_coordinator.grpc_api import mapping
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.handlers import parse_request
@@ -306,7 +306,7 @@ class ClientDrivenService:
         stored = await self._sagas.submit_and_wait(
             saga_id,
             commit.pop(),
-            until=lambda saga: saga.state in WAIT_STATES,
+            until=ends_wait,
             timeout_s=wait_s,
             on_stored=release_request,
         )
@@ -322,7 +322,8 @@ class ClientDrivenService:
     async def _steps(self, requested: RequestedSteps, request: _StepRequest, context: Origin) -> tuple[AddedStep, ...]:
         """Resolve the steps of a request, and note the span that sent it."""
         steps = await self._templates.steps(requested, _descriptors(request, context))
-        caller = trace_context(context.invocation_metadata()).restricted_to(self._propagators).traceparent
+        metadata = context.invocation_metadata()
+        caller = trace_context(metadata).restricted_to(self._propagators).traceparent if metadata else ""
         return tuple(replace(step, traceparent=caller) for step in steps) if caller else steps
 
     def _check_commit_steps(self, checks: Checks, request: pb.CommitSagaRequest) -> None:
@@ -340,6 +341,8 @@ class ClientDrivenService:
         for direction, call in calls_of(step):
             if call.HasField("saga"):
                 checks.fault(f"{prefix}{direction.lower()}.saga", "is not supported in a client-driven saga")
+            if not call.HasField("request"):
+                continue
             path = f"{prefix}{direction.lower()}.request"
             checks.size(f"{path}.literals", len(call.request.literals.value), limit_bytes=self._limit_bytes)
             if len(call.request.bindings) > MAX_ENTRIES:
