@@ -36,9 +36,12 @@ class SendWindow:
     def acquire(self, *, is_start: bool) -> asyncio.Future[None]:
         """Return a future that completes when the request may be sent. Running sagas go before new ones."""
         slot = asyncio.get_running_loop().create_future()
+        if len(self._unconfirmed) < self._size:  # requests queue only while the window is full
+            self._unconfirmed.add(slot)
+            slot.set_result(None)
+            return slot
         (self._starts if is_start else self._others).append(slot)
-        self._admit()
-        if not slot.done() and self._probing is None:
+        if self._probing is None:
             with untraced():
                 self._probing = asyncio.create_task(self._probe_while_full(), name="probe the coordinator")
         return slot
@@ -46,7 +49,8 @@ class SendWindow:
     def release(self, slot: asyncio.Future[None]) -> None:
         """Record that a request has ended or was cancelled."""
         self._unconfirmed.discard(slot)
-        self._admit()
+        if self._others or self._starts:
+            self._admit()
         if not self._unconfirmed:
             self._size = self._least_size
 

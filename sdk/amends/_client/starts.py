@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
@@ -94,7 +93,7 @@ class StartBatcher:
 
     @property
     def is_streaming(self) -> bool:
-        return any(stream is not None and stream.is_open for stream in (self._stream, self._next))
+        return (self._stream is not None and self._stream.is_open) or (self._next is not None and self._next.is_open)
 
     async def start(
         self,
@@ -110,8 +109,8 @@ class StartBatcher:
             batch = self._enabled and self._in_flight > self.min_in_flight and "baggage" not in trace
             if batch and (stream := self.open()) is not None:
                 data = request.SerializeToString()
-                if stream.accepts(_size_bytes(data, trace)):
-                    response = await stream.start(data, timeout_s=timeout_s, trace=trace)
+                if stream.accepts(size_bytes := _size_bytes(data, trace)):
+                    response = await stream.start(data, trace, size_bytes, timeout_s)
                     if response is not None:
                         return response
             return await unary()
@@ -131,10 +130,12 @@ class StartBatcher:
         attempt.sent_s = asyncio.get_running_loop().time()  # it may have waited for the send window
         if self._enabled and not attempt.is_retry and type(request) in _CLIENT_DRIVEN:
             method, response_class = _CLIENT_DRIVEN[type(request)]
-            with suppress(StreamEndedError):
+            try:
                 end = await self._send(method, request.SerializeToString(), attempt.descriptors, timeout_s, trace)
-                if end is not None and (response := _response(end, response_class)) is not None:
-                    return response
+            except StreamEndedError:
+                end = None
+            if end is not None and (response := _response(end, response_class)) is not None:
+                return response
             attempt.sent_s = asyncio.get_running_loop().time()
         if attempt.descriptors is not None:
             request = copy.deepcopy(request)
@@ -234,13 +235,15 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         is_silent = self.received_s < self._asked_s < self._loop.time() - SILENCE_S
         return not is_silent and self.has_room(size_bytes)
 
-    async def start(self, request: bytes, *, timeout_s: float, trace: Mapping[str, str]) -> StartSagaResponse | None:
+    async def start(
+        self, request: bytes, trace: Mapping[str, str], size_bytes: int, timeout_s: float
+    ) -> StartSagaResponse | None:
         """Send one start. None means that a unary call must fetch the response or repeat the request."""
         try:
-            end = await self._ask((request, trace), _size_bytes(request, trace), timeout_s)
+            end = await self._ask((request, trace), size_bytes, timeout_s)
         except StreamEndedError:
             raise _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
-        return None if self._has_stale_token(end) else _response(end, StartSagaResponse)
+        return None if end.status and self._has_stale_token(end) else _response(end, StartSagaResponse)
 
     async def drive(self, request: bytes, fields: Mapping[str, Any], size_bytes: int, timeout_s: float) -> pb.End:
         """Send one client-driven request. Raises `StreamEndedError` if it must move to a unary call."""
@@ -254,9 +257,9 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
             raise
         finally:
             self._driven_ids.discard(request_id)
-        if self._has_stale_token(end):
+        if end.status and self._has_stale_token(end):
             raise StreamEndedError(written=False)
-        if _has_code(end, grpc.StatusCode.UNAVAILABLE):
+        if end.status and _has_code(end, grpc.StatusCode.UNAVAILABLE):
             self.drain()  # a load balancer may know a better node
         return end
 
@@ -314,7 +317,7 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
 
 
 def _has_code(end: pb.End, code: grpc.StatusCode) -> bool:
-    return bool(end.status) and status_pb2.Status.FromString(end.status).code == code.value[0]
+    return bool(status_pb2.Status.FromString(end.status).code == code.value[0])
 
 
 def _size_bytes(request: bytes, fields: Mapping[str, str | bytes]) -> int:

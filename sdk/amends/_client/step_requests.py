@@ -45,6 +45,7 @@ Req = TypeVar("Req")
 Res = TypeVar("Res")
 Built = TypeVar("Built")
 
+_IMMUTABLE_CALLS = frozenset({type(None), Method})
 _IMMUTABLE_OPTIONS = frozenset({type(None), bool, str, timedelta, Retry, Guarantee, OnUnknown})
 
 
@@ -246,8 +247,8 @@ def _reused_step(
     name: str, action: Method[..., Any, Any], compensation: object, lookup: object, options: Mapping[str, object]
 ) -> Prepared[Step] | None:
     """Return a step from the cache if its arguments are immutable, and hold neither literals nor references."""
-    others: list[object] = [getattr(each, "method", each) for each in (compensation, lookup)]
-    if Call in (type(compensation), type(lookup)) or not {Method, type(None)}.issuperset(map(type, others)):
+    others = getattr(compensation, "method", compensation), getattr(lookup, "method", lookup)
+    if Call in (type(compensation), type(lookup)) or not _IMMUTABLE_CALLS.issuperset(map(type, others)):
         return None
     if not _IMMUTABLE_OPTIONS.issuperset(map(type, options.values())):
         return None

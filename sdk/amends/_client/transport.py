@@ -58,6 +58,7 @@ BUSY_LIMIT_S = 300.0
 """By default, how long to retry a request while the coordinator is too busy for it but answers others."""
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 _SMALL_REQUEST = ((headers.SMALL_REQUEST, "1"),)
+_LONG_POLLS = (WaitSagaRequest, ExecuteStepRequest)
 _NODE_FAILURES = ("NO_COORDINATOR", "NO_ANSWER", "STOPPING", "LEDGER_UNAVAILABLE")
 _NOTHING_STORED = ("NO_COORDINATOR", "OVERLOADED", "JWKS_UNAVAILABLE", "BUILDER_UNAVAILABLE")
 
@@ -175,7 +176,7 @@ class Transport:
             send = partial(self.batcher.drive, request, driven, timeout_s=timeout_s, trace=trace or {}, unary=unary)
         if urgent:
             return await self._attempt(send, doing)
-        if isinstance(request, WaitSagaRequest | ExecuteStepRequest):
+        if isinstance(request, _LONG_POLLS):
             return await django_pools.wait(lambda: self._queued_attempt(send, doing), doing)
         return await self._queued_attempt(send, doing, is_start=isinstance(request, OpenSagaRequest))
 
