@@ -56,6 +56,7 @@ from amends_coordinator.core.transitions import IllegalTransitionError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Intent, Saga
@@ -69,6 +70,8 @@ YEAR_US = 366 * 86_400_000_000
 TIMED_OUT = "TIMED_OUT"
 TIMEOUT_MESSAGE = "the saga did not end within its timeout"
 KEY_EXPIRED_MESSAGE = "not retried because the idempotency key may have expired"
+
+_NEVER_DUE = frozenset({SagaState.COMMITTED, SagaState.COMPENSATION_FAILED})
 
 
 def decide(saga: Saga, event: Event) -> Decision:
@@ -264,7 +267,7 @@ def _advance(draft: Draft) -> None:
     if KEY_EXPIRY in draft.index.timers.lists:
         _give_up_expired(draft)
     if draft.saga.client is not None:
-        _check_client(draft)
+        _check_client(draft, draft.saga.client)
     if draft.plan.has_flow and draft.saga.state is RUNNING:
         _roll_back_for(draft, advance_flow(draft, draft.plan.graph))
     if draft.saga.state is RUNNING:
@@ -277,12 +280,13 @@ def _advance(draft: Draft) -> None:
         advance_on_compensated(draft)
 
 
-def _check_client(draft: Draft) -> None:
-    if guards.awaits_client(draft.saga):
-        restore.report_missing_client(draft)
-    else:
+def _check_client(draft: Draft, session: ClientSession) -> None:
+    if session.restored:
+        if guards.awaits_client(draft.saga):
+            restore.report_missing_client(draft)
+            return
         restore.stop_awaiting_client(draft)
-        client_driven.apply_timeouts(draft)
+    client_driven.apply_timeouts(draft)
 
 
 def _with_wake_up(draft: Draft) -> Decision:
@@ -300,21 +304,20 @@ def _with_wake_up(draft: Draft) -> Decision:
 
 def _due_time(draft: Draft) -> Instant | None:
     saga = draft.saga
-    state = saga.state
-    if state is not RUNNING and (state is SagaState.COMMITTED or state is SagaState.COMPENSATION_FAILED):
+    if saga.state in _NEVER_DUE:
         return None
     timers = draft.index.timers.lists
     times = [Instant(timers[SIGNAL][0][0])] if SIGNAL in timers else []
-    if saga.client is not None and guards.awaits_client(saga):
+    if saga.client is not None and saga.client.restored and guards.awaits_client(saga):
         times += restore.missing_client_times(draft)
     else:
-        if state is RUNNING and not (draft.dead_letters.reasons and _timeout_is_suspended(draft)):
+        if saga.state is RUNNING and not (draft.dead_letters.reasons and _timeout_is_suspended(draft)):
             times.append(saga.deadline_time)
         if saga.client is not None:
             times += client_driven.timeout_times(draft)
     if DEADLINE in timers:  # an overdue call is checked again after a delay, which avoids a busy loop
         times.append(Instant(max(draft.at.now, timers[DEADLINE][0][0]) + OVERDUE_US))
-        if state is SagaState.COMPENSATING:
+        if saga.state is SagaState.COMPENSATING:
             times += grace_ends(draft)
     if RETRY in timers:
         for intent in draft.rows(timers[RETRY]):

@@ -92,16 +92,17 @@ def deadline_of(draft: Draft, step: StepPlan, direction: Direction) -> Instant:
 
 def _start_ready_steps(draft: Draft, graph: StepGraph) -> bool:
     """Announce each step whose predecessors are done, and return whether all steps are done."""
+    nodes, members, _ = graph
     index = draft.index
-    done, unstarted = index.done, graph.members & ~index.created
+    done, unstarted = index.done, members & ~index.created
     while unstarted:
         first = unstarted & -unstarted
-        step, after, later = graph.nodes[first.bit_length() - 1]
+        step, after, later = nodes[first.bit_length() - 1]
         if done & after == after:
             pass_point_of_no_return(draft, step)
             draft.announce(new_intent(draft, step, ACTION), deadline_of(draft, step, ACTION))
         unstarted &= ~(first | later)
-    return done & graph.members == graph.members
+    return done & members == members
 
 
 def pass_point_of_no_return(draft: Draft, step: StepPlan) -> None:

@@ -8,6 +8,7 @@ budget of their own, so they share the outage that earlier ones met.
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
@@ -31,6 +32,7 @@ MIN_SILENT_ITEMS = 2
 
 _TIMEOUTS = frozenset({Timer.EFFECT, Timer.SIGNAL})
 _NEED_NO_ANSWER = _TIMEOUTS | {Timer.BEST_EFFORT}
+_service_of_route = itemgetter(1)
 
 
 class RollbackOutages:
@@ -86,8 +88,8 @@ def waits_only_for_calls(saga: Saga) -> bool:
         return not saga.plan.starts_with_timer
     if saga.state is SagaState.COMPENSATING:
         return not _delays_older_steps(saga)
-    if saga.client is None and not saga.plan.has_timers:
-        return True
+    if not saga.plan.has_timers:
+        return saga.client is None or not _has_pending_effect(IndexedIntents.of(saga.intents))
     return _NEED_NO_ANSWER.isdisjoint(SagaView(saga).index.timers.lists)
 
 
@@ -96,9 +98,13 @@ def waits_while_participant_replies(saga: Saga) -> bool:
     return saga.begun and _TIMEOUTS.isdisjoint(SagaView(saga).index.timers.lists)
 
 
+def _has_pending_effect(intents: IndexedIntents) -> bool:
+    return not all(map(_service_of_route, intents.routes))
+
+
 def _delays_older_steps(saga: Saga) -> bool:
     intents = IndexedIntents.of(saga.intents)
-    if not all(service for _, service, _ in intents.routes):
+    if _has_pending_effect(intents):
         return True  # an effect has a timeout
     if not 0 < len(intents.pending) < saga.compensations_owed:
         return False

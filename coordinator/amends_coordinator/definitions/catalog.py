@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import threading
+from collections import OrderedDict
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
-
-from cachetools import LRUCache
 
 from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
 from amends_coordinator.definitions.client_driven import ClientDefinition
@@ -36,9 +35,10 @@ class Catalog:
 
     def __init__(self, *, ledger_name: str = DEFAULT_LEDGER_NAME, capacity: int = DEFAULT_CAPACITY) -> None:
         self._ledger_name = ledger_name
-        self._cache: LRUCache[tuple[str, DefinitionVersion], CompiledDefinition] = LRUCache(capacity)
+        self._capacity = capacity
+        # Every request looks a definition up. Unlike `cachetools.LRUCache`, this has atomic methods and needs no lock.
+        self._cache: OrderedDict[tuple[str, DefinitionVersion], CompiledDefinition] = OrderedDict()
         self._schemas: WeakValueDictionary[str, Schema] = WeakValueDictionary()
-        self._lock = threading.Lock()
         self._compiling = threading.Lock()
 
     def compiled(self, stored: StoredDefinition) -> CompiledDefinition:
@@ -46,19 +46,22 @@ class Catalog:
         found = self.find(stored.name, stored.version)
         if found is not None:
             return found
-        # A separate lock, so that cache hits on the event loop never wait for a large schema to compile.
+        # Only a miss takes the lock, so that cache hits on the event loop never wait for a large schema to compile.
         with self._compiling:
             found = self.find(stored.name, stored.version)
             if found is None:
-                found = self._compile(stored)
-                with self._lock:
-                    self._cache[stored.name, stored.version] = found
+                found = self._cache[stored.name, stored.version] = self._compile(stored)
+                if len(self._cache) > self._capacity:
+                    self._cache.popitem(last=False)
             return found
 
     def find(self, name: str, version: DefinitionVersion) -> CompiledDefinition | None:
         """Return the compiled definition if it is cached."""
-        with self._lock:
-            return self._cache.get((name, version))
+        try:
+            self._cache.move_to_end(key := (name, version))
+            return self._cache[key]
+        except KeyError:
+            return None
 
     def plan(self, stored: StoredDefinition) -> Plan:
         """Return a definition's plan, or raise `DescriptorError`."""

@@ -215,19 +215,21 @@ class ClientDefinition(CompiledDefinition):
             WeakValueDictionary()
         )  # saves the catalog's lock
         plan = self.plan
-        self._client_plan = ClientPlan(
+        self.plan = ClientPlan(
             self.name, self.version, (), plan.timeout_us, plan.failure_policy, on_dead_letter=plan.on_dead_letter
         )
-        self.plan = self._client_plan
+        self._added = self.plan.added
 
     def for_saga(self, saga: Saga) -> CompiledDefinition:
-        assert isinstance(saga.plan, ClientPlan)
+        plan = saga.plan
+        assert isinstance(plan, ClientPlan)
         view = object.__new__(ClientDefinition)  # every decision makes a view, and `copy.copy` takes five times as long
-        vars(view).update(vars(self), plan=saga.plan, _client_plan=saga.plan)
+        view.__dict__ = self.__dict__.copy()
+        view.plan, view._added = plan, plan.added
         return view
 
     def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
-        added, action = self._client_plan.added[step], saga.intent(step, ACTION)
+        added, action = self._added[step], saga.intent(step, ACTION)
         if action is not None and action.by_client and action.response is not None:
             return action.response
         template, name = self._template(step)
@@ -264,18 +266,18 @@ class ClientDefinition(CompiledDefinition):
 
     def response_type(self, step: StepName, direction: Direction) -> str:
         template, name = self._template(step)
-        if direction is ACTION and self._client_plan.added[step].role is StepRole.EFFECT:
+        if direction is ACTION and self._added[step].role is StepRole.EFFECT:
             return template.request_type(name, Direction.COMPENSATION)
         return template.response_type(name, direction)
 
     def parser(self, step: StepName, direction: Direction) -> Callable[[bytes], bool]:
         template, name = self._template(step)
-        if direction is ACTION and self._client_plan.added[step].role is StepRole.EFFECT:
+        if direction is ACTION and self._added[step].role is StepRole.EFFECT:
             return template.parser_of(self.response_type(step, direction))
         return template.parser(name, direction)
 
     def _template(self, step: StepName) -> tuple[CompiledDefinition, StepName]:
-        added = self._client_plan.added[step]
+        added = self._added[step]
         if (template := self._templates.get(added.template.version)) is None:
             assert added.template.source is not None
             template = self._templates[added.template.version] = self._compile(added.template.source)

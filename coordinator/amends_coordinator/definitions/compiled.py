@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import DecodeError, EncodeError
 
@@ -56,6 +56,19 @@ __all__ = ["BindingError", "CompiledDefinition", "PayloadError", "compile_defini
 DEFAULT_LEDGER_NAME = "default"
 
 
+T = TypeVar("T")
+
+
+class _ByCall(dict[tuple[StepName, Direction], T]):
+    """Finds the entry of an item's call under the name of its fan-out."""
+
+    def __missing__(self, key: tuple[StepName, Direction]) -> T:
+        step, direction = key
+        if (declared := declared_name(step)) == step:
+            raise KeyError(key)
+        return self[declared, direction]
+
+
 class CompiledDefinition:
     """One version of a definition, ready to run. Immutable and thread-safe.
 
@@ -70,14 +83,16 @@ class CompiledDefinition:
         self.version = self.plan.version
         self.input_type = definition.input_type
         self.output_type = definition.output_type or None
-        self._types = dict(_call_types(definition, schema))
+        self._types = _ByCall(_call_types(definition, schema))
         for step in self.plan.steps:
             if step.declared.replay is not None:
                 self._types[step.name, Direction.LOOKUP] = self._types[step.name, Direction.ACTION]
-        self._parsers: dict[tuple[StepName, Direction], Callable[[bytes], bool]] = {
-            key: partial(_parses, message_class(messages.response).FromString) for key, messages in self._types.items()
-        }
-        self._request_parsers = {key: message_class(types.request).FromString for key, types in self._types.items()}
+        self._parsers: _ByCall[Callable[[bytes], bool]] = _ByCall(
+            (key, partial(_parses, message_class(types.response).FromString)) for key, types in self._types.items()
+        )
+        self._request_parsers = _ByCall(
+            (key, (types.request, message_class(types.request).FromString)) for key, types in self._types.items()
+        )
         self._parse_input = message_class(schema.message(definition.input_type)).FromString
         scope = BindingScope(
             ledger_name=ledger_name,
@@ -129,8 +144,7 @@ class CompiledDefinition:
 
     def request_parser(self, step: StepName, direction: Direction) -> tuple[Descriptor, Callable[[bytes], Message]]:
         """Return the type of a call's request, and its parser."""
-        key = declared_name(step), direction
-        return self._types[key].request, self._request_parsers[key]
+        return self._request_parsers[step, direction]
 
     def builder_like(
         self, original: StepName, direction: Direction, *, step: StepName, request: pb.MessageTemplate
@@ -147,7 +161,7 @@ class CompiledDefinition:
 
     def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
         """Build a call's request deterministically. Raises `BindingError` if the call or a source is missing."""
-        builder = self._builders.get((declared_name(step), direction))
+        builder = self._builders.get((step, direction)) or self._builders.get((declared_name(step), direction))
         if builder is None:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
         return builder.build(saga, step, is_large=is_large)
@@ -285,9 +299,10 @@ class CompiledDefinition:
 
     def participant(self, saga: Saga, step: StepName) -> str:
         """Return a step's participant, or "" if any may serve it. Raises `PayloadError` for a corrupt input."""
+        if step in self._named:
+            return self._named[step]
         step = declared_name(step)
-        named = self._named.get(step)
-        return self._chosen.of(step, saga.input) if named is None else named
+        return self._named[step] if step in self._named else self._chosen.of(step, saga.input)
 
     def chosen_participants(self, value: bytes) -> frozenset[str]:
         """Return the participants that a serialized input selects. Raises `PayloadError` for an invalid name."""
@@ -295,15 +310,15 @@ class CompiledDefinition:
 
     def request_type(self, step: StepName, direction: Direction) -> str:
         """Full name of the request's message type. `KeyError`: the step has no such call."""
-        return self._types[declared_name(step), direction].request.full_name
+        return self._types[step, direction].request.full_name
 
     def response_type(self, step: StepName, direction: Direction) -> str:
         """Full name of the response's message type. `KeyError`: the step has no such call."""
-        return self._types[declared_name(step), direction].response.full_name
+        return self._types[step, direction].response.full_name
 
     def parser(self, step: StepName, direction: Direction) -> Callable[[bytes], bool]:
         """Return a predicate that tests whether bytes parse as a call's response type."""
-        return self._parsers[declared_name(step), direction]
+        return self._parsers[step, direction]
 
 
 def compile_definition(

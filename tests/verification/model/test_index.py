@@ -1,12 +1,18 @@
 """The indexes that decisions keep up to date always equal those of a saga that was just loaded."""
 
+import dataclasses
+from functools import cached_property
+
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
 from amends_coordinator.core.model.layered_map import FlatMap
 from amends_coordinator.core.model.saga import IndexedIntents
+from amends_coordinator.core.model.states import StepKind
+from amends_coordinator.core.outages import waits_only_for_calls
 from tests.support.core.sagas import saga_of, step
 from tests.verification.model.histories import History
 
@@ -43,6 +49,9 @@ def check_history(seed, **options):
         assert contents(before) == expected, f"seed {seed}: after {cause}"
         assert list(before.pending) == [each for each in before.intents if each.state == "PENDING"]
         assert before.attention_required == any(each.closed_time is None for each in before.dead_letters)
+        if before.state == "RUNNING" and before.begun:
+            timers = expected["timers"].keys() & {Timer.EFFECT, Timer.SIGNAL, Timer.BEST_EFFORT}
+            assert waits_only_for_calls(before) == (not timers), f"seed {seed}: after {cause}"
 
 
 @pytest.mark.slow
@@ -79,6 +88,31 @@ def test_every_version_of_a_layered_map_equals_a_dict():
         assert (list(layered.items()), list(layered.values())) == (list(plain.items()), list(plain.values()))
         assert [(layered.position(key), layered.find(key)) for key in plain] == list(enumerate(plain.values()))
         assert (len(layered), layered.find(400), 400 in layered) == (len(plain), None, False)
+
+
+def test_extended_plan_keeps_no_outdated_property():
+    def properties(plan):
+        names = [name for name in dir(ClientPlan) if isinstance(getattr(ClientPlan, name), cached_property)]
+        return {name: getattr(plan, name) for name in names}
+
+    plan = ClientPlan("client:saga", "0", (), 1)
+    for number, role in enumerate([*StepRole, StepRole.CALL]):
+        name = f"s{number}"
+        declared = step(name if role is StepRole.COMMIT else "step")
+        if role is StepRole.COMMIT:
+            declared = dataclasses.replace(declared, kind=StepKind.RETRIABLE, best_effort=True)
+        plan = plan.extended([AddedStep(name=name, role=role, template=saga_of(declared).plan)])
+        assert properties(plan) == properties(dataclasses.replace(plan))
+        assert plan.has_timers == any(each.has_timer for each in plan.by_name.values())
+
+
+def test_sagas_share_a_bounded_number_of_step_plans():
+    effect = AddedStep(name="hold", role=StepRole.EFFECT, template=saga_of(step("step")).plan, effect_timeout_us=5)
+    assert effect.to_plan() is replace(effect, position=3).to_plan()
+    assert replace(effect, effect_timeout_us=6).to_plan().action.timeout_us == 6
+    assert replace(effect, role=StepRole.CALL).to_plan().action.method
+    assert [replace(effect, name=f"s{n}").to_plan().name for n in range(200)] == [f"s{n}" for n in range(200)]
+    assert len(effect.template.instances) <= 32
 
 
 def test_plan_can_hold_one_step_without_the_earlier_ones():

@@ -36,8 +36,8 @@ class SagaView:
             self.dead_letters = IndexedDeadLetters.of(saga.dead_letters)
         stored = self._stored = IndexedIntents.of(saga.intents)
         self._changed: dict[IntentKey, Intent] = {}
-        self._index: SagaIndex | None = stored.cached_index
-        self._unindexed = stored.unindexed.copy()
+        self._index: SagaIndex = stored.cached_index or SagaIndex(Timelines())
+        self._unindexed = stored.unindexed.copy() if stored.cached_index else stored.by_key.with_changes({})
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
         key = step, direction
@@ -63,16 +63,12 @@ class SagaView:
     @property
     def index(self) -> SagaIndex:
         """The index of the current intents. Read this property again after a change."""
-        index = self._index
-        if index is None:
-            index, self._unindexed = SagaIndex(Timelines()), self._stored.by_key.with_changes(self._changed)
-        elif not self._unindexed:
-            return index
-        elif index is self._stored.cached_index:
-            index = index.copy()
-        index.update(self, self._unindexed)
-        self._index, self._unindexed = index, {}
-        return index
+        if self._unindexed:
+            if self._index is self._stored.cached_index:
+                self._index = self._index.copy()
+            self._index.update(self, self._unindexed)
+            self._unindexed = {}
+        return self._index
 
     @property
     def rollback(self) -> RollbackIndex:

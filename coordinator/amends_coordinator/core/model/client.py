@@ -125,12 +125,14 @@ class ClientPlan(Plan):
 
     Attributes:
         frontier: The calls and effects that no step depends on yet. It includes all unsettled ones.
+        has_timed_step: The template of a step has a timer.
         placed: By position, each step with the steps that it depends on. Those include the ones of every earlier step.
     """
 
     added: GrowingMap[StepName, AddedStep] = field(default_factory=FlatMap[StepName, AddedStep], hash=False)
     commit_steps: tuple[StepPlan, ...] = ()
     frontier: StepSet = 0
+    has_timed_step: bool = False
     placed: GrowingMap[int, tuple[StepPlan, StepSet]] = field(
         default_factory=FlatMap[int, tuple[StepPlan, StepSet]], compare=False
     )
@@ -143,6 +145,10 @@ class ClientPlan(Plan):
     @cached_property
     def has_flow(self) -> bool:
         return False
+
+    @cached_property
+    def has_timers(self) -> bool:
+        return self.has_timed_step
 
     @cached_property
     def sleeps(self) -> frozenset[StepName]:
@@ -181,10 +187,11 @@ class ClientPlan(Plan):
         placed: dict[int, tuple[StepPlan, StepSet]] = {}
         steps: list[StepPlan] = []
         commit_steps, on_compensated, frontier = self.commit_steps, self.on_compensated, self.frontier
-        position = len(self.placed)
+        position, has_timers = len(self.placed), self.has_timed_step
         ancestors = self.placed[position - 1][1] if position else 0
         for each in new:
             step = each.to_plan()
+            has_timers = has_timers or each.template.has_timers
             if each.role is StepRole.ON_COMPENSATED:
                 step = replace(step, after=tuple(last.name for last in on_compensated[-1:]))
                 on_compensated += (step,)
@@ -209,6 +216,8 @@ class ClientPlan(Plan):
             placed=self.placed.updated(placed),
             index=(by_name := self.index.updated(index)),
             by_name=by_name,
+            has_timed_step=has_timers,
+            has_timers=has_timers,
         )
         for stale in attributes.keys() - _KEPT_BY_CALLS:
             del attributes[stale]
@@ -220,7 +229,8 @@ class ClientPlan(Plan):
 _NO_STEPS = StepGraph({}, 0, 0)
 
 _KEPT_BY_CALLS = frozenset(
-    {each.name for each in fields(ClientPlan)} | {"by_name", "has_flow", "fan_outs", "sleeps", "forward_only", "graph"}
+    {each.name for each in fields(ClientPlan)}
+    | {"by_name", "has_flow", "has_timers", "fan_outs", "sleeps", "forward_only", "graph"}
 )
 """The fields of a `ClientPlan`, and the cached properties that are still valid after a call or an effect is added."""
 

@@ -408,10 +408,11 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     @property
     def payload_bytes(self) -> int:
         """The size of the input, the output, and all requests and responses."""
-        own = len(self.input) + len(self.output or b"")
-        if type(self.intents) is IndexedIntents:  # `isinstance` is slow for an abstract class
-            return own + self.intents.payload_bytes
-        return own + sum(len(intent.request) + len(intent.response or b"") for intent in self.intents)
+        intents = self.intents
+        if type(intents) is not IndexedIntents:  # saves a call
+            intents = IndexedIntents.of(intents)
+        size = len(self.input) + intents.payload_bytes
+        return size + len(self.output) if self.output else size
 
     @property
     def begun(self) -> bool:
@@ -433,6 +434,8 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     @property
     def attention_required(self) -> bool:
         """Whether any dead letter is open."""
+        if not self.dead_letters:
+            return False
         if type(self.dead_letters) is IndexedDeadLetters:
             return self.dead_letters.open_count > 0
-        return bool(self.dead_letters) and any(letter.closed_time is None for letter in self.dead_letters)
+        return any(letter.closed_time is None for letter in self.dead_letters)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias, cast
@@ -38,7 +37,7 @@ from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
@@ -167,20 +166,18 @@ def _best_effort(copy: Move) -> Move:
     """Skip a value that does not fit, such as invalid UTF-8 from proto2. The output must not block a commit."""
 
     def copy_if_possible(origin: Message, built: Message) -> None:
-        with _best_effort_output(built):
+        try:
             copy(origin, built)
+        except (TypeError, ValueError) as error:
+            _mark_skipped_field(built, error)
 
     return copy_if_possible
 
 
-@contextmanager
-def _best_effort_output(built: Message) -> Generator[None]:
+def _mark_skipped_field(output: Message, error: Exception) -> None:
     """A Python class would give the skipped field its default, so its reader is told to refuse the output instead."""
-    try:
-        yield
-    except (TypeError, ValueError) as error:
-        if payload_form(cast("Descriptor", built.DESCRIPTOR)):
-            add_marks(built, PayloadMarks(error=str(error)))
+    if payload_form(cast("Descriptor", output.DESCRIPTOR)):
+        add_marks(output, PayloadMarks(error=str(error)))
 
 
 def _move(source: Sequence[FieldDescriptor], target: Target, *, of_request: bool = False) -> Move:
@@ -346,8 +343,12 @@ def _list_put(binding: pb.Binding, source: tuple[str, str, str], place: BindingT
     values, write = flow.values(step, path, kind.removeprefix("step_")), _writer(Target(place.target, binding.target))
 
     def put(saga: Saga, _: StepName, built: Message) -> None:
-        with _best_effort_output(built) if place.step is None else nullcontext():
+        try:
             write(built, values(saga.payloads))
+        except (TypeError, ValueError) as error:
+            if place.step is not None:
+                raise
+            _mark_skipped_field(built, error)
 
     return put
 
