@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 
@@ -103,47 +104,44 @@ class Window:
 
 
 class Backpressure:
-    """The calls in flight and the full limits at each address. Use it on one event loop."""
+    """The full limits at the other end of one connection. Use it on one event loop.
+
+    Attributes:
+        in_flight: The number of calls of each method that hold a slot. Their callers keep it.
+    """
 
     def __init__(self) -> None:
-        self._in_flight: dict[tuple[str, str], int] = {}
-        self._windows: dict[str, dict[str, Window]] = {}
+        self.in_flight: defaultdict[str, int] = defaultdict(int)
+        self._windows: dict[str, Window] = {}
 
-    def count(self, address: str, method: str, change: int) -> None:
-        key = address, method
-        if count := self._in_flight.pop(key, 0) + change:
-            self._in_flight[key] = count
-
-    def turned_away(self, address: str, method: str, reply: AttemptResult, round_trip_s: float) -> float:
+    def turned_away(self, method: str, reply: AttemptResult, round_trip_s: float) -> float:
         """Record the reply to a call that is still counted. Return the seconds until the next probe."""
-        window = self._windows.setdefault(address, {}).setdefault(reply.full_limit, Window(reply, set()))
+        window = self._windows.setdefault(reply.full_limit, Window(reply, set()))
         window.reply = reply
         window.methods.add(method)
         # A busy instance is slow to turn a probe away. More probes meanwhile would only make it slower.
         window.doubling_s = max(DOUBLING_S, 2 * round_trip_s)
         pause_s = pause_after(reply)
-        window.size, window.probe_s = self._load(address, window) - 1, asyncio.get_running_loop().time() + pause_s
+        window.size, window.probe_s = self._load(window) - 1, asyncio.get_running_loop().time() + pause_s
         return pause_s
 
-    def last_reply(self, address: str, method: str) -> AttemptResult | None:
+    def last_reply(self, method: str) -> AttemptResult | None:
         """Return a reply that explains why calls of a method are held back."""
-        return next((each.reply for each in self._windows.get(address, {}).values() if method in each.methods), None)
+        return next((each.reply for each in self._windows.values() if method in each.methods), None)
 
-    def has_room(self, address: str, method: str) -> bool:
-        if address not in self._windows:
+    def has_room(self, method: str) -> bool:
+        if not self._windows:
             return True
-        windows, now_s = self._windows[address], asyncio.get_running_loop().time()
-        for limit, window in tuple(windows.items()):
+        now_s = asyncio.get_running_loop().time()
+        for limit, window in tuple(self._windows.items()):
             doublings = int((now_s - window.probe_s) // window.doubling_s)
             if doublings > MAX_DOUBLINGS:
-                del windows[limit]
+                del self._windows[limit]
             elif method in window.methods:
                 probes = 0 if doublings < 0 else 1 << doublings
-                if self._load(address, window) >= window.size + probes:
+                if self._load(window) >= window.size + probes:
                     return False
-        if not windows:
-            del self._windows[address]
         return True
 
-    def _load(self, address: str, window: Window) -> int:
-        return sum(self._in_flight.get((address, method), 0) for method in window.methods)
+    def _load(self, window: Window) -> int:
+        return sum(self.in_flight[method] for method in window.methods)

@@ -16,8 +16,6 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from amends_coordinator.calls.backpressure import Backpressure
-
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -90,7 +88,6 @@ class Capacity:
         self.queues: dict[str, Queue] = {}
         self._waiting: dict[str, Waiter] = {}
         self._arrivals = itertools.count()
-        self.backpressure = Backpressure()
 
     def has_room(self, instance: InstanceRow) -> bool:
         """Return whether the instance accepts another call. Capacity 0 means unlimited."""
@@ -99,7 +96,7 @@ class Capacity:
     def in_flight(self, instance: InstanceRow) -> int:
         return self._in_flight.get(instance.participant, {}).get(instance.address, 0)
 
-    def acquire(self, instance: InstanceRow, method: str, ramp: Ramp | None = None) -> bool:
+    def acquire(self, instance: InstanceRow, ramp: Ramp | None = None) -> bool:
         """Count a call until `release`. Return False, and count nothing, if the ramp holds the call back.
 
         Unlimited instances are counted too, since they may declare a limit later.
@@ -113,17 +110,15 @@ class Capacity:
         ):
             return False
         counts[address] = count + 1
-        self.backpressure.count(address, method, 1)
         return True
 
-    def release(self, instance: InstanceRow, method: str) -> None:
+    def release(self, instance: InstanceRow) -> None:
         """Free a slot and pass it straight to the first queued call, so that no new call overtakes it."""
         counts, address = self._in_flight[instance.participant], instance.address
         if left := counts[address] - 1:
             counts[address] = left
         else:
             del counts[address]
-        self.backpressure.count(address, method, -1)
         if self.queues:
             self._serve(instance.participant)
 
@@ -170,8 +165,9 @@ class Capacity:
             await asyncio.wait((waiting.slot,), timeout=timeout_s)
         except asyncio.CancelledError:
             if waiting.slot.done() and waiting.slot.exception() is None:
-                route, _ = waiting.slot.result()
-                self.release(route.instance, line.method)
+                route, connection = waiting.slot.result()
+                connection.backpressure.in_flight[line.method] -= 1
+                self.release(route.instance)
             raise
         else:
             return waiting.slot.result() if waiting.slot.done() else None

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import grpc.aio
 
 from amends._shared.tls.errors import tls_cause
-from amends_coordinator.calls.backpressure import Ramp
+from amends_coordinator.calls.backpressure import Backpressure, Ramp
 from amends_coordinator.calls.call_stream import CallStreams
 from amends_coordinator.calls.tls import Credentials, SecretError, Secrets, open_channel, read_credentials
 
@@ -44,12 +44,12 @@ TRAILERS_LIMIT_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Connection:
-    """A channel and the extra headers for its calls. The headers may contain a token. `call_count` is in flight."""
+    """A channel and the extra headers for its calls. The headers may contain a token."""
 
     channel: grpc.aio.Channel
     streams: CallStreams
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
-    call_count: int = 0
+    backpressure: Backpressure = field(default_factory=Backpressure)
     ramp: Ramp = field(init=False)
     reply_count: int = 0
     _connect_error: str = ""
@@ -224,7 +224,7 @@ class Channels:
         if len(self._connections) <= MAX_CHANNELS:
             return
         older = islice(self._connections.items(), len(self._connections) - 1)
-        if idle := next(((key, each) for key, each in older if not each.call_count), None):
+        if idle := next(((key, each) for key, each in older if not any(each.backpressure.in_flight.values())), None):
             oldest = self._connections.pop(idle[0])
             task = asyncio.create_task(oldest.close(), name="close the least recently used channel")
             self._closing.add(task)

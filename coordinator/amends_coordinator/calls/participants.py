@@ -130,7 +130,8 @@ class GrpcParticipants:
         """Name the limit for which a call has waited in vain."""
         text = f"participant {request.participant} is full: no slot became free in time"
         for instance in instances:
-            if (reply := self._capacity.backpressure.last_reply(instance.address, request.method)) is not None:
+            connection = self._channels.ready_to(instance)
+            if connection and (reply := connection.backpressure.last_reply(request.method)) is not None:
                 answer = _not_sent(f"{text} ({reply.message})", reason=FULL)
                 return replace(answer, retry_delay_us=reply.retry_delay_us)
         capacity = sum(instance.capacity for instance in instances)
@@ -139,7 +140,6 @@ class GrpcParticipants:
     async def _send(self, request: CallRequest, slot: Slot, now: Instant) -> AttemptResult:
         """Send the attempt and release its slot."""
         route, connection = slot
-        connection.call_count += 1
         reply_count = connection.reply_count
         try:
             timeout_us = min(request.timeout_us, request.deadline_time - now)
@@ -161,13 +161,13 @@ class GrpcParticipants:
                 instances=route.receivers,
             )
             if answer.full_limit:
-                address, round_trip_s = route.instance.address, (self._clock.now() - now) / 1e6
-                pause_s = self._capacity.backpressure.turned_away(address, request.method, answer, round_trip_s)
+                round_trip_s = (self._clock.now() - now) / 1e6
+                pause_s = connection.backpressure.turned_away(request.method, answer, round_trip_s)
                 connection.ramp.turned_away(round_trip_s)
                 self._capacity.probe_later(request.participant, pause_s)
         finally:
-            connection.call_count -= 1
-            self._capacity.release(route.instance, request.method)
+            connection.backpressure.in_flight[request.method] -= 1
+            self._capacity.release(route.instance)
         if answer.status_code not in NO_ANSWER_CODES:
             connection.reply_count += 1
         if answer.outcome is SUCCEEDED:
@@ -212,13 +212,15 @@ class GrpcParticipants:
 
     def _take_slot(self, routes: Sequence[Route], method: str) -> Slot | None:
         """Take a slot at the first ready instance with free capacity, if any."""
-        capacity = self._capacity
         for route in routes:
-            instance = route.instance
-            if capacity.has_room(instance) and capacity.backpressure.has_room(instance.address, method):
-                connection = self._channels.ready_to(instance)
-                if connection is not None and capacity.acquire(instance, method, connection.ramp):
-                    return route, connection
+            if (
+                self._capacity.has_room(route.instance)
+                and (connection := self._channels.ready_to(route.instance))
+                and connection.backpressure.has_room(method)
+                and self._capacity.acquire(route.instance, connection.ramp)
+            ):
+                connection.backpressure.in_flight[method] += 1
+                return route, connection
         return None
 
     async def _wait_for_slot(self, request: CallRequest, queued_us: int) -> Slot | None:

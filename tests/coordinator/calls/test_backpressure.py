@@ -28,11 +28,11 @@ def run(main):
         runner.run(main())
 
 
-def send_all(pressure, method, address="a"):
+def send_all(pressure, method):
     """Return how many of 100 calls may be sent."""
     sent = 0
-    while sent < 100 and pressure.has_room(address, method):
-        pressure.count(address, method, 1)
+    while sent < 100 and pressure.has_room(method):
+        pressure.in_flight[method] += 1
         sent += 1
     return sent
 
@@ -41,11 +41,11 @@ def test_methods_share_the_window_of_a_full_limit():
     async def main():
         pressure = Backpressure()
         for method in ("hold", "pay"):
-            pressure.count("a", method, 3)
-            pause_s = pressure.turned_away("a", method, FULL, round_trip_s=0.1)
-            pressure.count("a", method, -1)
-        assert [send_all(pressure, "pay"), send_all(pressure, "mail"), send_all(pressure, "pay", "b")] == [0, 100, 100]
-        pressure.count("a", "hold", -1)
+            pressure.in_flight[method] += 3
+            pause_s = pressure.turned_away(method, FULL, round_trip_s=0.1)
+            pressure.in_flight[method] -= 1
+        assert [send_all(pressure, "pay"), send_all(pressure, "mail")] == [0, 100]
+        pressure.in_flight["hold"] -= 1
         assert send_all(pressure, "pay") == 1
         await asyncio.sleep(pause_s + 0.01)
         for probes in (1, 1, 2, 4):
@@ -58,9 +58,9 @@ def test_methods_share_the_window_of_a_full_limit():
 def test_slow_instance_gets_no_more_probes_until_it_could_have_replied():
     async def main():
         pressure = Backpressure()
-        pressure.count("a", "hold", 3)
-        pause_s = pressure.turned_away("a", "hold", FULL, round_trip_s=3)
-        pressure.count("a", "hold", -1)
+        pressure.in_flight["hold"] += 3
+        pause_s = pressure.turned_away("hold", FULL, round_trip_s=3)
+        pressure.in_flight["hold"] -= 1
         await asyncio.sleep(pause_s + 0.01)
         for probes in (1, 0, 1):
             assert send_all(pressure, "hold") == probes

@@ -266,12 +266,12 @@ async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):
 
     async def call(node):
         def find():
-            return (node.acquire(instance, "m") or True) if node.has_room(instance) else None
+            return node.acquire(instance) if node.has_room(instance) else None
 
         assert await node.wait("p", find, key="", line=Line(True, "m"), timeout_s=600)
         loads.append((node, sum(each.in_flight(instance) for each in nodes)))
         await asyncio.sleep(jitter.random())
-        node.release(instance, "m")
+        node.release(instance)
 
     await asyncio.gather(*(call(node) for node in nodes for _ in range(60)))
     assert max(load for _, load in loads) == capacity
