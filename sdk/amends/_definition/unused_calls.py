@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
 
 _unused: ContextVar[list[tuple[object, str]] | None] = ContextVar("amends_unused_calls", default=None)
 
 
-@contextmanager
-def unused_calls() -> Generator[list[tuple[object, str]]]:
-    """Collect the calls that are described in the block and never added to a saga, each with its step's name."""
-    found: list[tuple[object, str]] = []
-    token = _unused.set(found)
-    try:
-        yield found
-    finally:
-        _unused.reset(token)
+class UnusedCalls:
+    """Collects the calls that are described in its block and never added to a saga, each with its step's name."""
+
+    __slots__ = ("_token",)
+
+    def __enter__(self) -> list[tuple[object, str]]:
+        found: list[tuple[object, str]] = []
+        self._token = _unused.set(found)
+        return found
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        _unused.reset(self._token)
 
 
 def note_described(call: object, step: str) -> None:

@@ -131,8 +131,10 @@ def detach(message: Message, *, removes: bool = True) -> MarksTable:
 
 def attach(message: Message, table: MarksTable | None) -> None:
     """Put back the marks that `detach` returned."""
+    if table is None:
+        return
     by_path: dict[tuple[int, ...], list[Iterator[PayloadMarks | None]]] = defaultdict(list)
-    for run in table.runs if table else ():
+    for run in table.runs:
         by_path[tuple(run.path)].append(repeat(run.marks if run.HasField("marks") else None, run.message_count))
     pending = {path: chain.from_iterable(runs) for path, runs in by_path.items()}
     for path, inner in python_messages(message) if pending else ():
@@ -142,7 +144,16 @@ def attach(message: Message, table: MarksTable | None) -> None:
 
 def header_of(table: MarksTable) -> str:
     """Return the value of the `amends-marks` header."""
-    return base64.b64encode(zlib.compress(table.SerializeToString())).decode("ascii")
+    data = table.SerializeToString()
+    return _cached_header(data) if len(data) <= HEADER_LIMIT_BYTES else _header(data)
+
+
+def _header(table: bytes) -> str:
+    return base64.b64encode(zlib.compress(table)).decode("ascii")
+
+
+_cached_header = lru_cache(maxsize=256)(_header)
+"""Most requests of a step have the same marks, and zlib clears large buffers however little it compresses."""
 
 
 def table_in_header(header: str) -> MarksTable:
@@ -187,12 +198,15 @@ def _python_fields(message: Descriptor) -> tuple[FieldDescriptor, ...]:
 
 def _unknown_fields(message: Message) -> list[Any]:
     fields = UnknownFieldSet(message)
-    return [fields[index] for index in range(len(fields))]
+    return list(map(fields.__getitem__, range(len(fields))))
 
 
 def _read(message: Message, kind: type[M]) -> M | None:
-    wanted = (_MARKS, _LENGTH_DELIMITED)
-    chunks = [each.data for each in _unknown_fields(message) if (each.field_number, each.wire_type) == wanted]
+    chunks = [
+        each.data
+        for each in _unknown_fields(message)
+        if each.field_number == _MARKS and each.wire_type == _LENGTH_DELIMITED
+    ]
     try:
         return kind.FromString(b"".join(chunks)) if chunks else None
     except DecodeError:

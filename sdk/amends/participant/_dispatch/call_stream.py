@@ -106,7 +106,7 @@ class _Stream(ServerStream[_Result]):
         for call_id in frame.cancelled_call_ids:
             self._cancel(call_id)
         for call in frame.calls:
-            if len(self._in_flight) + len(self._results.items) > self._capacity:
+            if self._is_full():
                 await self._wait_for_capacity()
             call_id, method, deadline_s = call.call_id, call.method, written_s + call.timeout_s
             if call_id in self._in_flight or not deadline_s < written_s + MAX_TIMEOUT_S:

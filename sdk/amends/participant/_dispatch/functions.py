@@ -8,11 +8,13 @@ import inspect
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from concurrent import futures
+from dataclasses import is_dataclass
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import grpc
 from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from amends._definition.builders import built_class
@@ -28,7 +30,7 @@ from amends._definition.functions import (
 from amends._definition.methods import Call
 from amends._definition.payloads import Reading, codec_of, from_message, to_message
 from amends._definition.payloads.codec import checked_fields
-from amends._definition.unused_calls import unused_calls
+from amends._definition.unused_calls import UnusedCalls
 from amends._shared import headers
 from amends._shared.child_sagas import CHILD_PREFIX
 from amends._shared.payloads.marks import has_undeclared_field, marks_of, python_messages, with_accepted_request
@@ -40,8 +42,6 @@ from amends.participant.errors import InvalidParticipantError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
-
-    from google.protobuf.message import Message
 
     from amends.participant._dispatch.declared_barriers import Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
@@ -243,7 +243,7 @@ def _adapt(
 
     async def run_async(message: Message, context: HandlerContext) -> Message | None:
         arguments, respond = prepare(marked(message, current_step_or_none()))
-        with unused_calls() as unused:
+        with UnusedCalls() as unused:
             result = await function(*arguments)
         finish = partial(_finish, function, result, respond, unused, context)
         return await flushed(finish) if returns_rows and (flushed := _after_flush()) else finish()
@@ -251,7 +251,7 @@ def _adapt(
     @wraps(function)
     def run_sync(message: Message, context: HandlerContext) -> object:
         arguments, respond = prepare(marked(message, current_step_or_none()))
-        with unused_calls() as unused:
+        with UnusedCalls() as unused:
             result = function(*arguments)
         if inspect.isawaitable(result):
             return result  # The dispatcher reports it.
@@ -274,7 +274,7 @@ def _finish(
 ) -> Message | None:
     """Encode a result. A mistake is an unknown outcome whose message says what to correct."""
     try:
-        if problem := _unfinished_work(result, unused):
+        if (unused or not _is_plain_value(result)) and (problem := _unfinished_work(result, unused)):
             raise WrongMessageError(problem)
         return respond(result)
     except WrongMessageError as error:  # Its text names fields and types, but never a value.
@@ -307,6 +307,13 @@ def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
     if isinstance(result, Awaitable | Generator | AsyncGenerator | map | partial) or inspect.isroutine(result):
         return f"it returned a {type(cast('object', result)).__name__}, whose work has not run"
     return ""
+
+
+def _is_plain_value(result: object) -> bool:
+    """Return True for the usual results, which need none of the slower checks of `_unfinished_work`."""
+    kind = type(result)
+    is_data = result is None or isinstance(result, Message) or is_dataclass(kind) or hasattr(kind, "model_fields")
+    return is_data and not isinstance(result, (Call, FunctionStep, BaseException, Awaitable))
 
 
 def _no_response(_result: object) -> Message:
