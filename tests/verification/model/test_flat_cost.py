@@ -14,7 +14,7 @@ from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRe
 from amends_coordinator.core.model.states import FailurePolicy, StepKind
 from amends_coordinator.core.outages import waits_only_for_calls
 from amends_coordinator.engine.execution.quotas import pending_quota_names
-from amends_coordinator.ledger.sql.write.batch import encode_decision
+from amends_coordinator.ledger.sql.encode import write_rows
 from amends_coordinator.ports.ledger import Write
 from tests.support.core.sagas import SECOND, at, child, retry, saga_of, saga_with, step, undone_by_child
 from tests.support.work import counting_lines
@@ -39,7 +39,7 @@ class Run:
         decision = decide_command(before, cause) if isinstance(cause, Command) else decide(before, cause)
         records, self.saga = decision.records, decision.saga
         write = Write(saga=self.saga, seen_version=1, intents=records.intents, dead_letters=records.dead_letters)
-        encode_decision(write, "batch", str, before=before)
+        write_rows(write, "batch", str, before)
         pending_quota_names(self.saga)
         waits_only_for_calls(self.saga)
         self._calls += records.announced

@@ -6,7 +6,6 @@ Statements use SQLAlchemy Core. SQLite has a single writer, so it compiles their
 from __future__ import annotations
 
 from enum import Enum, auto
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
@@ -16,12 +15,8 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import Dialect
     from sqlalchemy.exc import DBAPIError
 
-    from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.ledger.sql.encode import ActualVersion, ExpectedVersion, Row
+    from amends_coordinator.ledger.sql.encode import ActualVersion, EncodeInstant, ExpectedVersion, Row, RowKind
     from amends_coordinator.ledger.sql.encryption import Keyring
-
-
-NONE: Mapping[str, str] = MappingProxyType({})
 
 
 class DatabaseErrorKind(Enum):
@@ -40,15 +35,8 @@ class DatabaseErrorKind(Enum):
 class BatchRows(NamedTuple):
     """The encoded rows of decisions about distinct sagas, in id order."""
 
-    updates: Sequence[Row]
-    starts: Sequence[Row]
-    intents: Sequence[Row]
-    announced: Sequence[Row]
-    dead_letters: Sequence[Row]
-    labels: Sequence[Row]
-    participants: Sequence[Row]
-    steps: Sequence[Row]
-    has_large_payloads: bool = False
+    by_kind: Mapping[RowKind, Sequence[Row]]
+    has_large_payloads: bool
 
 
 class Server(NamedTuple):
@@ -77,7 +65,7 @@ class Lock(Protocol):
 
 class RowsStatement(Protocol):
     def run(self, connection: Connection, values: Sequence[Row]) -> int:
-        """Write the rows and return how many were inserted or updated. Sends nothing for an empty list."""
+        """Write one or more rows and return how many were inserted or updated."""
         ...
 
 
@@ -99,24 +87,12 @@ class BulkStatements(Protocol):
     Rows bypass SQLAlchemy's types. Values must be text, numbers, bytes, booleans, None or from `SqlDialect.instant`.
     """
 
-    def insert_new(self, table: Table, columns: Sequence[str]) -> RowsStatement:
-        """Build an insert that skips existing rows."""
+    def insert(self, kind: RowKind) -> RowsStatement:
+        """Build an insert. On conflict it updates `kind.changed`, or skips the row if there are none."""
         ...
 
-    def insert_or_update(
-        self,
-        table: Table,
-        columns: Sequence[str],
-        *,
-        key: Sequence[str],
-        changed: Sequence[str],
-        constants: Mapping[str, str] = NONE,
-    ) -> RowsStatement:
-        """Build an upsert that updates `changed` on conflict. `constants` maps further columns to SQL literals."""
-        ...
-
-    def update(self, table: Table, changed: Sequence[str], *, key: Sequence[str]) -> RowsStatement:
-        """Build an update. Each row holds the values of `changed`, then those of `key`."""
+    def update(self, kind: RowKind) -> RowsStatement:
+        """Build an update by primary key."""
         ...
 
     def select_by_id(self, query: Select[*tuple[Any, ...]], id_column: Column[Any]) -> IdsStatement:
@@ -216,8 +192,9 @@ class SqlDialect(Protocol):
         """Build an upsert that updates `changed` on conflict."""
         ...
 
-    def instant(self, value: Instant | None) -> object:
-        """Convert an instant for statements that bypass SQLAlchemy's types."""
+    @property
+    def instant(self) -> EncodeInstant:
+        """Converts an instant for statements that bypass SQLAlchemy's types."""
         ...
 
     def bulk_statements(self, compiler: Dialect) -> BulkStatements:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import dataclass, field
+from functools import lru_cache
 from json.encoder import encode_basestring_ascii as quoted
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -22,31 +24,36 @@ from amends_coordinator.core.model.saga import (
     Intent,
     Saga,
 )
-from amends_coordinator.core.model.states import IntentState, SagaState
-from amends_coordinator.ledger.sql.instants import instant_to_text
+from amends_coordinator.core.model.states import RUNNING, IntentState
+from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql.instants import optional_text
 from amends_coordinator.ports.ledger.waiting import to_column
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from amends_coordinator.core.model.ids import Instant, Metadata, SagaId
+    from sqlalchemy import Table
+
+    from amends_coordinator.core.model.client import AddedStep
+    from amends_coordinator.core.model.ids import Instant, SagaId
+    from amends_coordinator.core.model.saga import Failure
     from amends_coordinator.ports.ledger import NewSaga, Write
 
     EncodeInstant = Callable[[Instant | None], object]
     Row = tuple[object, ...]
+    DecisionRows = list[tuple["RowKind", Row]]  # The saga's own row comes first.
     ExpectedVersion = tuple[str, int, str]  # A saga's id, with the version and owner that a decision expects.
     ActualVersion = tuple[int, str | None, str]  # The actual version, owner and written_by.
 
+SAGA_PROGRESS = ("version", "written_by", "due_time", "waits_for", "updated_time", "progress_time", "client_session")
+"""The saga columns that nearly every decision changes. Most decisions change no others."""
+
 SAGA_CHANGES = (
-    "state", "version", "written_by", "due_time", "point_of_no_return_passed", "abort_requested", "unproven",
-    "attention_required", "compensations_owed", "output", "failure_step", "failure_reason", "failure_code",
-    "failure_message", "failure_time", "updated_time", "progress_time", "ended_time", "deadline_time",
-    "goes_first", "waits_for", "client_session", "failure_metadata", "format", "links",
+    *SAGA_PROGRESS, "state", "goes_first", "point_of_no_return_passed", "abort_requested", "unproven",
+    "attention_required", "compensations_owed", "output", "ended_time", "deadline_time", "format", "links",
+    "failure_step", "failure_reason", "failure_code", "failure_message", "failure_time", "failure_metadata",
 )  # fmt: skip
 """The saga columns that decisions can change."""
-
-SAGA_PROGRESS = ("version", "written_by", "due_time", "waits_for", "updated_time", "progress_time")
-"""The saga columns that every decision changes. Most decisions change no others."""
 
 SAGA_COLUMNS = (
     *SAGA_CHANGES, "id", "owner", "definition_name", "definition_version", "input", "created_time", "traceparent",
@@ -98,7 +105,45 @@ LABEL_COLUMNS = ("saga_id", "key", "value", "created_time")
 
 PARTICIPANT_COLUMNS = ("saga_id", "participant", "created_time")
 
+
+@dataclass(frozen=True, eq=False, slots=True)
+class RowKind:
+    """The rows of a batch that one statement writes.
+
+    Attributes:
+        columns: The columns of a row's values. An update has those of `changed`, then the primary key.
+        changed: The columns to overwrite in a stored row.
+        inserts: Whether a missing row is inserted.
+        constants: The SQL literals for the other columns of an inserted row.
+    """
+
+    name: str
+    table: Table
+    columns: Sequence[str]
+    changed: Sequence[str] = ()
+    inserts: bool = True
+    constants: Mapping[str, str] = field(default_factory=dict[str, str])
+
+    @property
+    def key(self) -> Sequence[str]:
+        return [column.name for column in self.table.primary_key]
+
+
+ROW_KINDS = (
+    UPDATES := RowKind("updates", schema.saga, (*SAGA_CHANGES, "id"), SAGA_CHANGES, inserts=False),
+    PROGRESS := RowKind("progress", schema.saga, (*SAGA_PROGRESS, "id"), SAGA_PROGRESS, inserts=False),
+    STARTS := RowKind("starts", schema.saga, SAGA_COLUMNS),
+    INTENTS := RowKind("intents", schema.intent, INTENT_COLUMNS, INTENT_CHANGES),
+    SETTLED := RowKind("settled", schema.intent, (*SETTLED_CHANGES, *INTENT_KEY), SETTLED_CHANGES, inserts=False),
+    ANNOUNCED := RowKind("announced", schema.intent, ANNOUNCED_COLUMNS, INTENT_CHANGES, constants=ANNOUNCED_CONSTANTS),
+    DEAD_LETTERS := RowKind("dead_letters", schema.dead_letter, DEAD_LETTER_COLUMNS, DEAD_LETTER_CHANGES),
+    LABELS := RowKind("labels", schema.saga_label, LABEL_COLUMNS),
+    PARTICIPANTS := RowKind("participants", schema.saga_participant, PARTICIPANT_COLUMNS),
+    STEPS := RowKind("steps", schema.saga_step, STEP_COLUMNS),
+)
+
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
+_to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
 def clean(text: str) -> str:
@@ -108,122 +153,139 @@ def clean(text: str) -> str:
     return _UNSTORABLE.sub("\ufffd", text)
 
 
-def saga_update(write: Write, written_by: str, instant: EncodeInstant) -> Row:
-    """The values of `SAGA_CHANGES`, then the id."""
-    return (*_saga_changes(write, write.seen_version + 1, written_by, instant), write.saga.id)
+_clean_name = lru_cache(maxsize=256)(clean)
+"""For short text that repeats, such as a status code."""
 
 
-_non_progress_fields = attrgetter(
-    "state", "point_of_no_return_passed", "abort_requested", "unproven", "attention_required", "compensations_owed",
-    "output", "failure", "ended_time", "deadline_time", "client", "format", "links",
-)  # fmt: skip
-
-
-def progress_only(before: Saga, after: Saga) -> bool:
-    """Return whether a decision changes only the `SAGA_PROGRESS` columns."""
-    unchanged: bool = _non_progress_fields(before) == _non_progress_fields(after)
-    return unchanged
-
-
-def saga_progress(write: Write, written_by: str, instant: EncodeInstant) -> Row:
-    """The values of `SAGA_PROGRESS`, then the id."""
-    saga = write.saga
-    return (
-        write.seen_version + 1,
-        written_by,
-        instant(saga.due_time),
-        clean(to_column(write.waits_for)),
-        instant(saga.updated_time),
-        instant(saga.progress_time),
-        saga.id,
-    )
-
-
-def saga_insert(new: NewSaga, written_by: str, instant: EncodeInstant) -> Row:
-    """The values of `SAGA_COLUMNS`."""
+def start_rows(new: NewSaga, written_by: str, instant: EncodeInstant) -> DecisionRows:
+    """Encode a new saga. Raises if a value cannot be stored."""
     saga = new.saga
-    return (
-        *_saga_changes(new, 1, written_by, instant),
+    created_time = instant(saga.created_time)
+    row = (
+        *_saga_progress(new, 1, written_by, instant),
+        *_saga_state(saga, instant),
         saga.id,
         new.owner,
         saga.plan.name,
         saga.plan.version,
         saga.input,
-        instant(saga.created_time),
+        created_time,
         clean(saga.traceparent),
         clean(saga.tracestate),
         clean(saga.baggage),
-        _metadata_to_json(saga.metadata),
+        _to_json(dict(saga.metadata)) if saga.metadata else "",
         new.start_token,
         new.input_hash,
         new.input_hash_recipe,
     )
+    rows: DecisionRows = [(STARTS, row)]
+    _add_intents(rows, saga, saga.intents, instant, stored=())
+    if saga.dead_letters:
+        _add_dead_letters(rows, saga, saga.dead_letters, instant)
+    for key, value in saga.labels.items():
+        rows.append((LABELS, (saga.id, clean(key), clean(value), created_time)))
+    for name in dict.fromkeys(new.participants):
+        rows.append((PARTICIPANTS, (saga.id, name, created_time)))
+    return rows
 
 
-def _saga_changes(content: NewSaga | Write, version: int, written_by: str, instant: EncodeInstant) -> Row:
+def write_rows(write: Write, written_by: str, instant: EncodeInstant, before: Saga | None = None) -> DecisionRows:
+    """Encode a decision. Unless the stored saga is known as `before`, every row is written in full.
+
+    Raises if a value cannot be stored.
+    """
+    saga = write.saga
+    progress = _saga_progress(write, write.seen_version + 1, written_by, instant)
+    rows: DecisionRows
+    if (
+        before is not None
+        and _state_fields(before) == _state_fields(saga)
+        and (before.dead_letters is saga.dead_letters or before.attention_required == saga.attention_required)
+    ):
+        rows = [(PROGRESS, (*progress, saga.id))]
+    else:
+        rows = [(UPDATES, (*progress, *_saga_state(saga, instant), saga.id))]
+    if write.intents:
+        _add_intents(rows, saga, write.intents, instant, stored=None if before is None else before.intents)
+    if write.dead_letters:
+        _add_dead_letters(rows, saga, write.dead_letters, instant)
+    if saga.client is not None:
+        for name in write.client_participants:
+            rows.append((PARTICIPANTS, (saga.id, name, instant(saga.created_time))))
+    for step in write.steps:
+        rows.append((STEPS, _step(saga.id, step)))
+    return rows
+
+
+def _saga_progress(content: NewSaga | Write, version: int, written_by: str, instant: EncodeInstant) -> Row:
+    """The values of `SAGA_PROGRESS`."""
     saga = content.saga
-    failure = saga.failure
     return (
-        str(saga.state),
         version,
         written_by,
         instant(saga.due_time),
+        _clean_name(to_column(content.waits_for)),
+        instant(saga.updated_time),
+        instant(saga.progress_time),
+        None if saga.client is None else msgspec.json.encode(saga.client).decode(),
+    )
+
+
+_state_fields = attrgetter(
+    "state", "point_of_no_return_passed", "abort_requested", "unproven", "compensations_owed", "output", "ended_time",
+    "deadline_time", "format", "links", "failure",
+)  # fmt: skip
+
+
+def _saga_state(saga: Saga, instant: EncodeInstant) -> Row:
+    """The other values of `SAGA_CHANGES`. They depend only on `_state_fields` and `attention_required`."""
+    return (
+        str(saga.state),
+        saga.state is not RUNNING,
         saga.point_of_no_return_passed,
         saga.abort_requested,
         saga.unproven,
         saga.attention_required,
         saga.compensations_owed,
         saga.output,
-        None if failure is None else failure.step,
-        "" if failure is None else clean(failure.reason),
-        "" if failure is None else clean(failure.status_code),
-        "" if failure is None else clean(failure.message),
-        None if failure is None else instant(failure.time),
-        instant(saga.updated_time),
-        instant(saga.progress_time),
         instant(saga.ended_time),
         instant(saga.deadline_time),
-        saga.state is not SagaState.RUNNING,
-        clean(to_column(content.waits_for)),
-        None if saga.client is None else msgspec.json.encode(saga.client).decode(),
-        "" if failure is None else _metadata_to_json(failure.metadata),
         saga.format,
         None if saga.links is None else msgspec.json.encode(saga.links).decode(),
+    ) + (_NO_FAILURE if saga.failure is None else _failure(saga.failure, instant))
+
+
+_NO_FAILURE = (None, "", "", "", None, "")
+
+
+def _failure(failure: Failure, instant: EncodeInstant) -> Row:
+    return (
+        failure.step,
+        clean(failure.reason),
+        clean(failure.status_code),
+        clean(failure.message),
+        instant(failure.time),
+        _to_json(dict(failure.metadata)) if failure.metadata else "",
     )
 
 
-class IntentRows(NamedTuple):
-    """Rows of intents, each in one of three forms."""
-
-    whole: Sequence[Row]
-    """The values of `INTENT_COLUMNS`."""
-    announced: Sequence[Row] = ()
-    """New intents: the values of `ANNOUNCED_COLUMNS`."""
-    settled: Sequence[Row] = ()
-    """Stored intents with no other change: the values of `SETTLED_CHANGES`, then of `INTENT_KEY`."""
-
-
-def intents(
-    saga: Saga, chosen: Sequence[Intent], instant: EncodeInstant, *, stored: Sequence[Intent] | None = None
-) -> IntentRows:
-    """Encode the `chosen` intents. If the `stored` intents are unknown, every row is written in full."""
-    position_of = IndexedIntents.of(saga.intents).by_key.position
-    if stored is None:
-        return IntentRows([_intent(saga.id, position_of(intent.key), intent, instant) for intent in chosen])
-    whole: list[Row] = []
-    announced: list[Row] = []
-    settled: list[Row] = []
-    find_stored = IndexedIntents.of(stored).by_key.find
+def _add_intents(
+    rows: DecisionRows, saga: Saga, chosen: Sequence[Intent], instant: EncodeInstant, *, stored: Sequence[Intent] | None
+) -> None:
+    """Add each chosen intent in its shortest form. If the `stored` intents are unknown, that is the whole row."""
+    current = IndexedIntents.of(saga.intents).by_key
+    previous = None if stored is None else IndexedIntents.of(stored).by_key
     for intent in chosen:
         key = intent.step, intent.direction
-        before = find_stored(key)
-        if before is None and _outcome_fields(intent) == _INITIAL_OUTCOME:
-            announced.append(_announced(saga.id, position_of(key), intent, instant))
-        elif before is not None and _non_response_fields(before) == _non_response_fields(intent):
-            settled.append(_settled(saga.id, intent, instant))
-        else:
-            whole.append(_intent(saga.id, position_of(key), intent, instant))
-    return IntentRows(whole, announced, settled)
+        if previous is not None:
+            if (before := previous.find(key)) is None:
+                if _outcome_fields(intent) == _INITIAL_OUTCOME:
+                    rows.append((ANNOUNCED, _announced(saga.id, current.position(key), intent, instant)))
+                    continue
+            elif _non_response_fields(before) == _non_response_fields(intent):
+                rows.append((SETTLED, _settled(saga.id, intent, instant)))
+                continue
+        rows.append((INTENTS, _intent(saga.id, current.position(key), intent, instant)))
 
 
 _non_response_fields = attrgetter(
@@ -261,7 +323,7 @@ def _settled(saga_id: SagaId, intent: Intent, instant: EncodeInstant) -> Row:
         attempts_to_json(intent.attempts),
         intent.spent_us,
         intent.response,
-        clean(intent.last_code),
+        _clean_name(intent.last_code),
         instant(intent.updated_time),
         saga_id,
         intent.step,
@@ -280,7 +342,7 @@ def _intent(saga_id: SagaId, position: int, intent: Intent, instant: EncodeInsta
         str(intent.state),
         intent.attempt,
         attempts_to_json(intent.attempts),
-        _counts_to_json(intent.attempts_left_out),
+        _to_json(dict(intent.attempts_left_out)) if intent.attempts_left_out else "{}",
         instant(intent.next_attempt_time),
         intent.unsettled,
         intent.refusals,
@@ -289,24 +351,21 @@ def _intent(saga_id: SagaId, position: int, intent: Intent, instant: EncodeInsta
         intent.request,
         intent.response,
         clean(intent.last_error),
-        clean(intent.last_code),
+        _clean_name(intent.last_code),
         intent.key_forced,
         None if intent.resolution is None else str(intent.resolution),
-        clean(intent.resolved_by) or None,
-        _metadata_to_json(intent.error_metadata),
+        clean(intent.resolved_by) if intent.resolved_by else None,
+        _to_json(dict(intent.error_metadata)) if intent.error_metadata else "",
         intent.spent_attempts,
         instant(intent.created_time),
         instant(intent.updated_time),
     )
 
 
-def dead_letters(saga: Saga, chosen: Sequence[DeadLetter], instant: EncodeInstant) -> list[Row]:
-    """Return a row of `DEAD_LETTER_COLUMNS` for each chosen dead letter."""
-    if not chosen:
-        return []
+def _add_dead_letters(rows: DecisionRows, saga: Saga, chosen: Sequence[DeadLetter], instant: EncodeInstant) -> None:
     position_of = IndexedDeadLetters.of(saga.dead_letters).by_key.position
-    return [
-        (
+    for letter in chosen:
+        row = (
             letter.id,
             saga.id,
             position_of(letter.id),
@@ -319,60 +378,32 @@ def dead_letters(saga: Saga, chosen: Sequence[DeadLetter], instant: EncodeInstan
             clean(letter.last_error),
             instant(letter.closed_time),
         )
-        for letter in chosen
-    ]
+        rows.append((DEAD_LETTERS, row))
 
 
-def steps(write: Write) -> list[Row]:
-    """A row of `STEP_COLUMNS` for each added step."""
-    return [
-        (
-            write.saga.id,
-            step.name,
-            step.position,
-            str(step.role),
-            step.template.version,
-            " ".join(step.settled),
-            step.effect_timeout_us,
-            step.request,
-            step.compensation_request,
-            step.lookup_request,
-            step.traceparent,
-        )
-        for step in write.steps
-    ]
-
-
-def called_participants(write: Write, instant: EncodeInstant) -> list[Row]:
-    """A row of `PARTICIPANT_COLUMNS` for each participant that a client-driven saga is about to call."""
-    return [(write.saga.id, name, instant(write.saga.created_time)) for name in write.client_participants]
-
-
-def labels(saga: Saga, instant: EncodeInstant) -> list[Row]:
-    """A row of `LABEL_COLUMNS` for each label."""
-    if not saga.labels:
-        return []
-    created_time = instant(saga.created_time)
-    return [(saga.id, clean(key), clean(value), created_time) for key, value in saga.labels.items()]
-
-
-def participants(new: NewSaga, instant: EncodeInstant) -> list[Row]:
-    """A row of `PARTICIPANT_COLUMNS` for each participant that the input chose."""
-    if not new.participants:
-        return []
-    created_time = instant(new.saga.created_time)
-    return [(new.saga.id, name, created_time) for name in dict.fromkeys(new.participants)]
+def _step(saga_id: SagaId, step: AddedStep) -> Row:
+    return (
+        saga_id,
+        step.name,
+        step.position,
+        str(step.role),
+        step.template.version,
+        " ".join(step.settled),
+        step.effect_timeout_us,
+        step.request,
+        step.compensation_request,
+        step.lookup_request,
+        step.traceparent,
+    )
 
 
 def attempts_to_json(attempts: Sequence[Attempt]) -> str:
     """Format attempts as JSON directly, because `json.dumps` takes four times as long."""
-    if len(attempts) == 1:
-        return f"[{_attempt(attempts[0])}]"
     return f"[{','.join(map(_attempt, attempts))}]"
 
 
 def _attempt(attempt: Attempt) -> str:
-    start = f'{{"number":{attempt.number},"node":{quoted(attempt.node)},"start":"{instant_to_text(attempt.start_time)}"'
+    start = f'{{"number":{attempt.number},"node":{quoted(attempt.node)},"start":"{optional_text(attempt.start_time)}"'
     if attempt.announcement:
         start += f',"announcement":{quoted(attempt.announcement)}'
     if attempt.barrier_missing:
@@ -385,15 +416,7 @@ def _attempt(attempt: Attempt) -> str:
         start += f',"child_id":{quoted(attempt.child_id)}'
     if attempt.end_time is None:
         return start + "}"
-    end = f'{start},"end":"{instant_to_text(attempt.end_time)}","code":{quoted(clean(attempt.status_code))}'
+    end = f'{start},"end":"{optional_text(attempt.end_time)}","code":{quoted(_clean_name(attempt.status_code))}'
     if attempt.reason:
         end += f',"reason":{quoted(clean(attempt.reason))}'
     return end + "}" if attempt.outcome is None else f'{end},"outcome":"{attempt.outcome!s}"}}'
-
-
-def _counts_to_json(counts: Mapping[str, int]) -> str:
-    return json.dumps(dict(counts), separators=(",", ":")) if counts else "{}"
-
-
-def _metadata_to_json(metadata: Metadata) -> str:
-    return json.dumps(dict(metadata), separators=(",", ":")) if metadata else ""

@@ -15,18 +15,16 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
 from amends._shared.inputs import as_utf8, expand_home
 from amends_coordinator.ports.ledger import LedgerError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     from sqlalchemy import Connection, RowMapping, Table
 
-    from amends_coordinator.ledger.sql.encode import Row
+    from amends_coordinator.ledger.sql.encode import DecisionRows
 
 ENCRYPTED_COLUMNS = {
     # A plain hash would reveal a guessable input.
@@ -56,17 +54,19 @@ class Keyring:
         self.active = active
         self.encrypts = active != NO_KEY
         self.fingerprints = {NO_KEY: ""} | {name: hmac.digest(key, MAGIC, "sha256").hex() for name, key in keys.items()}
-        self._ciphers = {name: AESGCM(key) for name, key in keys.items()}
+        self._ciphers = {name: _cipher(key) for name, key in keys.items()}
 
-    def encrypt(self, table: Table, columns: Sequence[str], rows: Sequence[Row]) -> Sequence[Row]:
-        """Encrypt rows that hold the values of `columns`, which include the primary key."""
+    def encrypt(self, rows: DecisionRows) -> DecisionRows:
         if not self.encrypts:
             return rows
-        return [tuple(self.encrypt_row(table, dict(zip(columns, row, strict=True))).values()) for row in rows]
+        return [
+            (kind, tuple(self.encrypt_row(kind.table, dict(zip(kind.columns, row, strict=True))).values()))
+            for kind, row in rows
+        ]
 
     def encrypt_row(self, table: Table, row: Mapping[Any, Any]) -> dict[str, Any]:
         encrypted = dict(row)
-        for column in ENCRYPTED_COLUMNS[table.name] if self.encrypts else ():
+        for column in ENCRYPTED_COLUMNS.get(table.name, ()) if self.encrypts else ():
             if value := row.get(column):
                 nonce, data = os.urandom(NONCE_BYTES), value.encode() if isinstance(value, str) else value
                 ciphertext = self._ciphers[self.active].encrypt(nonce, data, _location(table, column, row).encode())
@@ -89,12 +89,20 @@ class Keyring:
             location = _location(table, column, row)
             if key_id not in self._ciphers:
                 raise DecryptionError(f"{location} needs key {key_id}: add it to AMENDS_ENCRYPTION_KEY_FILE")
+            from cryptography.exceptions import InvalidTag
+
             try:
                 plain = self._ciphers[key_id].decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], location.encode())
             except InvalidTag:
                 raise DecryptionError(f"{location} does not decrypt with key {key_id}") from None
             changes[column] = plain.decode() if isinstance(value, str) else plain
         return cast("RowMapping", {**row, **changes}) if changes else row
+
+
+def _cipher(key: bytes) -> AESGCM:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # slow to import, and needed only with a key
+
+    return AESGCM(key)
 
 
 PLAINTEXT = Keyring({}, NO_KEY)

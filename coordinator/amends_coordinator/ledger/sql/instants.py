@@ -29,22 +29,21 @@ def _text_to_second(text: str) -> int:
 
 
 @lru_cache(maxsize=16384)
-def instant_to_text(instant: Instant) -> str:
+def optional_text(instant: Instant | None) -> str | None:
     """Format as `2026-11-30 10:15:00.000123` (UTC), which sorts as text and which SQLite's date functions read.
 
     Raises:
         OverflowError: The instant is outside the years 1 to 9999.
     """
-    second, fraction = divmod(instant, 1_000_000)
-    return f"{_second_to_text(second)}.{fraction:06d}"
+    return None if instant is None else f"{_second_to_text(instant // 1_000_000)}.{instant % 1_000_000:06d}"
+
+
+def instant_to_text(instant: Instant) -> str:
+    return str(optional_text(instant))
 
 
 def text_to_instant(text: str) -> Instant:
     return Instant(_text_to_second(text[:19]) * 1_000_000 + int(text[20:]))
-
-
-def _encode(value: Instant | None) -> str | None:
-    return None if value is None else instant_to_text(value)
 
 
 def _decode(value: str | None) -> Instant | None:
@@ -64,7 +63,7 @@ class InstantType(TypeDecorator[Instant]):
         super().__init__(timezone=True)
 
     def bind_processor(self, dialect: Dialect) -> Any:  # Any: SQLAlchemy's types of processors are private
-        return _encode if dialect.name == "sqlite" else super().bind_processor(dialect)
+        return optional_text if dialect.name == "sqlite" else super().bind_processor(dialect)
 
     def result_processor(self, dialect: Dialect, coltype: object) -> Any:  # Any: the same
         return _decode if dialect.name == "sqlite" else super().result_processor(dialect, coltype)

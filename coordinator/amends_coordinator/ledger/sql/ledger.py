@@ -20,14 +20,14 @@ from amends_coordinator.ledger.sql import handover, holds, membership, migrate, 
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
 from amends_coordinator.ledger.sql.read import dead_letters, older_schema, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
-from amends_coordinator.ledger.sql.read.payloads import INLINE_BYTES, LiveSagas
+from amends_coordinator.ledger.sql.read.payloads import INLINE_BYTES, SMALL_SAGA_BYTES, LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.progress import count_progress
 from amends_coordinator.ledger.sql.read.reads import PlanCache
-from amends_coordinator.ledger.sql.recent_sagas import RecentSagas
+from amends_coordinator.ledger.sql.recent_sagas import MIN_INTENTS, RecentSagas
 from amends_coordinator.ledger.sql.schema import REVISION
 from amends_coordinator.ledger.sql.write import commands, tasks
-from amends_coordinator.ledger.sql.write.batch import Applied
+from amends_coordinator.ledger.sql.write.batch import WRITTEN, Verdict
 from amends_coordinator.ledger.sql.write.commands import SagaLockedError
 from amends_coordinator.ledger.sql.write.writer import BatchWritten, Statistics, Writer
 from amends_coordinator.logger import get_logger
@@ -45,6 +45,7 @@ from amends_coordinator.ports.ledger import (
     WriteRefusedError,
 )
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
+from amends_coordinator.sizes import ROW_BYTES, state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -101,6 +102,9 @@ STRANDED_INTERVAL_S = 0.5
 
 LOCKED_PAUSE_S = 0.05
 """The delay before retrying a command whose saga row is locked."""
+
+_CACHED_BYTES = min(SMALL_SAGA_BYTES, MIN_INTENTS * ROW_BYTES)
+"""Neither `LiveSagas` nor `RecentSagas` keeps a smaller saga."""
 
 
 class _Access:
@@ -290,20 +294,24 @@ class SqlLedger:
         return await self._opened().pool.run(lambda connection: reads.registry_changes(connection, seen))
 
     async def start(self, new: NewSaga) -> Started:
-        verdict = await self._opened().writer.decide(new)
-        if isinstance(verdict, Applied) and verdict.by_this:
-            if len(new.saga.input) > INLINE_BYTES:
-                self._live.add(new.saga)
-            return Started(started=True, stored=StoredSaga(saga=new.saga, version=verdict.version, owner=new.owner))
-        return Started(started=isinstance(verdict, Applied), stored=await self._reload(new.saga.id))
+        saga = new.saga
+        verdict = await self._opened().writer.start(new, state_bytes(saga))
+        if verdict is not WRITTEN:
+            return Started(started=verdict is Verdict.WRITTEN_EARLIER, stored=await self._reload(saga.id))
+        if len(saga.input) > INLINE_BYTES:
+            self._live.add(saga)
+        return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner))
 
     async def append(self, write: Write) -> int:
-        verdict = await self._opened().writer.decide(write)
-        if isinstance(verdict, Applied):
-            self._live.add(write.saga)
-            self._recent.update(write.saga, verdict.version)
-            return verdict.version
-        raise SupersededError(await self._reload(write.saga.id))
+        saga, version = write.saga, write.seen_version + 1
+        size_bytes = state_bytes(saga)
+        verdict = await self._opened().writer.append(write, version, size_bytes)
+        if verdict is not WRITTEN and verdict is not Verdict.WRITTEN_EARLIER:
+            raise SupersededError(await self._reload(saga.id))
+        if size_bytes >= _CACHED_BYTES:
+            self._live.add(saga)
+            self._recent.update(saga, version)
+        return version
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
         if (stored := await self._load_recent(saga_id)) is None:

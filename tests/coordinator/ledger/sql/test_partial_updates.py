@@ -7,22 +7,24 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.client import ClientSession
-from amends_coordinator.core.model.ids import Instant, StepName
+from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.ledger.sql import encode, schema
-from amends_coordinator.ledger.sql.instants import instant_to_text
+from amends_coordinator.ledger.sql.instants import optional_text
 from amends_coordinator.ledger.sql.sqlite.direct import Guard
 from amends_coordinator.ledger.sql.write import last_writes
-from amends_coordinator.ledger.sql.write.batch import Statements
+from amends_coordinator.ledger.sql.write.batch import QueuedWrite
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
-from amends_coordinator.ports.ledger import LedgerUnavailableError, WriteRefusedError
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NewSaga, Write, WriteRefusedError
+from amends_coordinator.sizes import state_bytes
 from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
 from tests.support.ledger.sagas import NODE, advanced, after, full, intent, new, saga, stored, write
 from tests.support.waiting import eventually
@@ -33,10 +35,14 @@ ROWS_OF_THEIR_OWN = {"intents"}
 
 def rest_of_row(value: Saga) -> dict[str, object]:
     """Return the saga columns of a decision, except the progress columns."""
-    row = encode.saga_update(write(value, 1), "", lambda time: None if time is None else instant_to_text(time))
+    _, row = encode.write_rows(write(value, 1), "", optional_text)[0]
     return {
         name: cell for name, cell in zip(encode.SAGA_CHANGES, row, strict=False) if name not in encode.SAGA_PROGRESS
     }
+
+
+def is_progress_only(before: Saga, later: Saga) -> bool:
+    return encode.write_rows(write(later, 1), "", optional_text, before)[0][0] is encode.PROGRESS
 
 
 @pytest.mark.parametrize(
@@ -49,8 +55,8 @@ def test_partial_saga_update_loses_no_change(name: str) -> None:
     change = {name: getattr(replace(full("order-1"), client=session, links=Links()), name)}
     later = replace(before, **change)
     assert later != before
-    assert encode.progress_only(before, later) is (rest_of_row(before) == rest_of_row(later))
-    assert encode.progress_only(before, before)
+    assert is_progress_only(before, later) is (rest_of_row(before) == rest_of_row(later))
+    assert is_progress_only(before, before)
 
 
 CHANGED_INTENT = replace(
@@ -64,13 +70,17 @@ CHANGED_INTENT = replace(
 )
 
 
-def as_text(time: Instant | None) -> str | None:
-    return None if time is None else instant_to_text(time)
+def intent_row(value: Saga, before: Saga | None) -> tuple[encode.RowKind, dict[str, object]]:
+    _, (kind, row) = encode.write_rows(
+        Write(saga=value, seen_version=1, intents=(*value.intents,)), "", optional_text, before
+    )
+    return kind, dict(zip(kind.columns, row, strict=True))
 
 
 def whole_row(value: Saga) -> dict[str, object]:
-    (row,) = encode.intents(value, value.intents, as_text).whole
-    return dict(zip(encode.INTENT_COLUMNS, row, strict=True))
+    kind, row = intent_row(value, None)
+    assert kind is encode.INTENTS
+    return row
 
 
 @pytest.mark.parametrize("name", [name for name in Intent.__struct_fields__ if name not in encode.INTENT_KEY])
@@ -83,11 +93,10 @@ def test_partial_intent_update_loses_no_change(name: str) -> None:
     wanted = {column: cell for column, cell in whole_row(later).items() if column in written_ones}
     differing = {column for column, cell in wanted.items() if cell != whole_row(before)[column]}
     assert differing or name in {"method", "created_time"}
-    written = encode.intents(later, later.intents, as_text, stored=before.intents)
-    assert (len(written.settled), len(written.whole)) == ((1, 0) if differing <= {*encode.SETTLED_CHANGES} else (0, 1))
-    for row in written.settled:
-        named = zip((*encode.SETTLED_CHANGES, *encode.INTENT_KEY), row, strict=True)
-        assert whole_row(before) | dict(named) == whole_row(before) | wanted
+    kind, row = intent_row(later, before)
+    assert kind is (encode.SETTLED if differing <= {*encode.SETTLED_CHANGES} else encode.INTENTS)
+    if kind is encode.SETTLED:
+        assert whole_row(before) | row == whole_row(before) | wanted
 
 
 @pytest.mark.parametrize("name", [None, *Intent.__struct_fields__])
@@ -95,26 +104,29 @@ def test_new_intent_constants_match_its_values(name: str | None) -> None:
     """S1: a new intent uses the constants only if they are correct."""
     change: dict[str, Any] = {} if name is None else {name: getattr(CHANGED_INTENT, name)}  # Any: as above
     value = replace(saga("order-1"), intents=(replace(intent("reserve"), **change),))
-    written = encode.intents(value, value.intents, as_text, stored=())
-    assert len(written.announced) + len(written.whole) == 1
-    assert name is not None or written.announced
+    kind, row = intent_row(value, replace(value, intents=()))
+    assert name is not None or kind is encode.ANNOUNCED
     with closing(sqlite3.connect(":memory:")) as database:
-        constants = database.execute(f"SELECT {', '.join(encode.ANNOUNCED_CONSTANTS.values())}").fetchone()
-    for row in written.announced:
-        held = dict(zip((*encode.ANNOUNCED_COLUMNS, *encode.ANNOUNCED_CONSTANTS), (*row, *constants), strict=True))
-        assert held == whole_row(value)
+        constants = {column: database.execute(f"SELECT {sql}").fetchone()[0] for column, sql in kind.constants.items()}
+    assert row | constants == whole_row(value)
+
+
+def queued(content: NewSaga | Write) -> QueuedWrite:
+    version = content.seen_version + 1 if isinstance(content, Write) else 1
+    return QueuedWrite(Mock(), 0.0, content, content.saga.id, version, state_bytes(content.saga), 0)
 
 
 def test_cached_payload_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(last_writes, "LAST_WRITES_BYTES", 10)
-    last = LastWrites(10)
-    first, second, large = (write(replace(saga(f"order-{n}"), input=b"x" * n, intents=()), 1) for n in (4, 6, 11))
-    for each in (first, second):
-        last.sent(each, "batch-1")
+    last = LastWrites()
+    first, second, large = (
+        queued(write(replace(saga(f"order-{n}"), input=b"x" * n, intents=()), 1)) for n in (4, 6, 11)
+    )
+    last.sent([first, second], "batch-1")
     assert last.was_sent(first, "batch-1")
-    last.sent(second, "batch-2")  # the same saga is counted once
+    last.sent([second], "batch-2")  # the same saga is counted once
     assert last.was_sent(first, "batch-1")
-    last.sent(large, "batch-3")
+    last.sent([large], "batch-3")
     assert not last.was_sent(first, "batch-1")
     assert not last.was_sent(second, "batch-2")
     assert last.was_sent(large, "batch-3")
@@ -122,40 +134,49 @@ def test_cached_payload_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_acknowledged_sagas_are_forgotten_by_the_number_of_their_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(last_writes, "ACKNOWLEDGED_WRITES_BYTES", 2_000)
-    last = LastWrites(10)
+    last = LastWrites()
     for name in "ab":
-        last.sent(sent := write(saga(name), 1), "batch-1")
-        last.stored(sent)
+        last.stored([queued(write(saga(name), 1))], "batch-1")
     assert [last.before(write(saga(name), 2)) for name in "ab"] == [None, saga("b")]
+
+
+def test_acknowledged_writes_never_displace_an_unacknowledged_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """S11: only the unacknowledged write can be resent."""
+    monkeypatch.setattr(last_writes, "STORED_LIMIT", 1)
+    monkeypatch.setattr(last_writes, "LAST_WRITES_BYTES", 2 * state_bytes(saga("a")))
+    last = LastWrites()
+    first, second, *others = (queued(write(saga(name), 1)) for name in "abcd")
+    last.sent([first], "batch-1")
+    last.stored(others, "batch-2")
+    last.sent([second], "batch-3")
+    assert last.was_sent(first, "batch-1")
+    assert last.was_sent(second, "batch-3")
+    assert last.before(write(saga("d"), 2)) is None
 
 
 def test_unacknowledged_write_is_not_a_baseline() -> None:
     """S11: a resend is recognised, but the row's contents are unknown."""
-    last = LastWrites(10)
+    last = LastWrites()
     first = saga("order-1")
     decision = write(first, 1)
-    last.sent(new(first), "batch-1")
+    last.sent([queued(new(first))], "batch-1")
     assert last.before(decision) is None
-    last.stored(new(first))
-    assert last.before(decision) is None, "another start than the one that was sent"
-    start = new(first)
-    last.sent(start, "batch-1")
-    last.stored(start)
+    last.stored([queued(new(first))], "batch-1")
     assert last.before(decision) is first
     assert last.before(write(first, 2)) is None, "somebody else has written the saga since"
-    last.sent(decision, "batch-2")
+    last.sent([queued(decision)], "batch-2")
     assert last.before(write(first, 2)) is None
-    assert last.was_sent(write(first, 1), "batch-2")
-    assert not last.was_sent(write(first, 1), "batch-1")
-    assert not last.was_sent(write(first, 2), "batch-2")
+    assert last.was_sent(queued(write(first, 1)), "batch-2")
+    assert not last.was_sent(queued(write(first, 1)), "batch-1")
+    assert not last.was_sent(queued(write(first, 2)), "batch-2")
 
 
-def test_cache_keeps_only_newest_writes() -> None:
-    last = LastWrites(2)
+def test_cache_keeps_only_newest_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(last_writes, "STORED_LIMIT", 2)
+    last = LastWrites()
     starts = [new(saga(f"order-{number}")) for number in range(3)]
     for start in (starts[0], starts[1], starts[0], starts[2]):
-        last.sent(start, "batch-1")
-        last.stored(start)
+        last.stored([queued(start)], "batch-1")
     known = [last.before(write(start.saga, 1)) is not None for start in starts]
     assert known == [True, False, True]
 
@@ -230,11 +251,12 @@ def test_index_conditions_need_no_temporary_table(tmp_path: Path) -> None:
         assert isinstance(driver, sqlite3.Connection)
         driver.execute("PRAGMA foreign_keys = OFF")
         driver.set_trace_callback(written.append)
-        statements = Statements(sqlite, engine.dialect)
-        value = saga("order-1")
-        statements.insert_saga.run(connection, [encode.saga_insert(new(value), "", as_text)])
-        statements.update_progress.run(connection, [encode.saga_progress(write(value, 1), "", as_text)])
-        statements.update_saga.run(connection, [encode.saga_update(write(value, 1), "", as_text)])
+        many, value = sqlite.bulk_statements(engine.dialect), saga("order-1")
+        kind, row = encode.start_rows(new(value), "", optional_text)[0]
+        many.insert(kind).run(connection, [row])
+        for before in (value, None):
+            kind, row = encode.write_rows(write(value, 1), "", optional_text, before)[0]
+            many.update(kind).run(connection, [row])
         driver.set_trace_callback(None)
         steps = [row[1] for text in written for row in driver.execute(f"EXPLAIN {text}")]
     engine.dispose()

@@ -24,18 +24,17 @@ from sqlalchemy import (
 from sqlalchemy import select as select_from
 from sqlalchemy.dialects.postgresql import insert
 
-from amends_coordinator.ledger.sql.dialect import NONE
 from amends_coordinator.ledger.sql.instants import InstantType
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from sqlalchemy import Column, ColumnElement, Connection, Select, Table, TableValuedAlias
     from sqlalchemy.engine import Dialect
     from sqlalchemy.sql.elements import ClauseElement
     from sqlalchemy.types import TypeEngine
 
-    from amends_coordinator.ledger.sql.encode import ActualVersion, ExpectedVersion, Row
+    from amends_coordinator.ledger.sql.encode import ActualVersion, ExpectedVersion, Row, RowKind
 
 _IDS = "ids"
 
@@ -46,34 +45,24 @@ class Arrays:
     def __init__(self, compiler: Dialect) -> None:
         self._compiler = compiler
 
-    def insert_new(self, table: Table, columns: Sequence[str]) -> ColumnStatement:
-        given = _given(table, columns)
-        rows = insert(table).from_select(list(columns), select_from(*[given.c[name] for name in columns]))
-        return self._statement(rows.on_conflict_do_nothing(), columns)
+    def insert(self, kind: RowKind) -> ColumnStatement:
+        given = _given(kind.table, kind.columns)
+        values = [*[given.c[name] for name in kind.columns], *map(literal_column, kind.constants.values())]
+        rows = insert(kind.table).from_select([*kind.columns, *kind.constants], select_from(*values))
+        if not kind.changed:
+            return self._statement(rows.on_conflict_do_nothing(), kind.columns)
+        excluded = {name: rows.excluded[name] for name in kind.changed}
+        return self._statement(rows.on_conflict_do_update(index_elements=kind.key, set_=excluded), kind.columns)
 
-    def insert_or_update(
-        self,
-        table: Table,
-        columns: Sequence[str],
-        *,
-        key: Sequence[str],
-        changed: Sequence[str],
-        constants: Mapping[str, str] = NONE,
-    ) -> ColumnStatement:
-        given = _given(table, columns)
-        values = [*[given.c[name] for name in columns], *map(literal_column, constants.values())]
-        rows = insert(table).from_select([*columns, *constants], select_from(*values))
-        excluded = {name: rows.excluded[name] for name in changed}
-        return self._statement(rows.on_conflict_do_update(index_elements=list(key), set_=excluded), columns)
-
-    def update(self, table: Table, changed: Sequence[str], *, key: Sequence[str]) -> ColumnStatement:
-        given = _given(table, (*changed, *key))
-        values = {name: given.c[name] for name in changed}
+    def update(self, kind: RowKind) -> ColumnStatement:
+        table, key = kind.table, kind.key
+        given = _given(table, kind.columns)
+        values = {name: given.c[name] for name in kind.changed}
         # The redundant condition keeps a poor join plan from scanning the whole table.
         statement = update(table).values(values).where(table.c[key[0]] == any_(bindparam(key[0], type_=ARRAY(Text()))))
         for name in key:
             statement = statement.where(table.c[name] == given.c[name])
-        return self._statement(statement, (*changed, *key))
+        return self._statement(statement, kind.columns)
 
     def select_by_id(self, query: Select[*tuple[Any, ...]], id_column: Column[Any]) -> IdsStatement:
         return IdsStatement(query.where(_is_any(id_column)), self._compiler)
@@ -93,8 +82,6 @@ class ColumnStatement:
         self._columns = tuple(columns)
 
     def run(self, connection: Connection, values: Sequence[Row]) -> int:
-        if not values:
-            return 0
         arrays = map(list, zip(*values, strict=True))
         return connection.exec_driver_sql(self._text, dict(zip(self._columns, arrays, strict=True))).rowcount
 

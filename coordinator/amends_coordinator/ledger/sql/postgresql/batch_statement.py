@@ -1,7 +1,7 @@
 """One statement that checks the fence, guards the sagas and writes a whole batch.
 
 It returns the ids of the sagas that it wrote, and leaves the others untouched. `$1` is the node's id. Each further
-parameter is one non-empty part of `BatchRows` as a JSON array of rows, which is much cheaper to encode than SQL arrays.
+parameter is the batch's rows of one kind as a JSON array, which is much cheaper to encode than SQL arrays.
 A large payload follows as a binary parameter instead, and its row holds `#` and that parameter's number.
 Only names from the schema enter the statement's text.
 """
@@ -18,7 +18,6 @@ from psycopg.pq import Format
 from sqlalchemy import Boolean, Integer, LargeBinary
 
 from amends_coordinator.ledger.sql import encode, schema
-from amends_coordinator.ledger.sql.dialect import NONE
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.postgresql.pipeline import Statement
 
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Table
 
     from amends_coordinator.ledger.sql.dialect import BatchRows
+    from amends_coordinator.ledger.sql.encode import RowKind
 
 BINARY_BYTES = 256 << 10
 """A larger payload is not worth encoding. As JSON it would also take a third more memory, and one more copy."""
@@ -37,7 +37,8 @@ _FENCE = "fence AS MATERIALIZED (SELECT FROM node WHERE node_id = $1::text AND N
 
 def batch_statement(node: str, rows: BatchRows) -> Statement | None:
     """Return the statement for a batch, or None if the batch is empty or a value has no JSON form."""
-    parts = {name: part for name, part in zip(rows._fields, rows[:-1], strict=False) if part}
+    kinds = tuple(filter(rows.by_kind.__contains__, encode.ROW_KINDS))  # A fixed order needs fewer statements.
+    parts = [*map(rows.by_kind.__getitem__, kinds)]
     payloads: list[bytes] = []
 
     def set_apart(value: object) -> object:
@@ -47,27 +48,27 @@ def batch_statement(node: str, rows: BatchRows) -> Statement | None:
         return f"#{1 + len(parts) + len(payloads)}"
 
     if rows.has_large_payloads:
-        parts = {name: [tuple(map(set_apart, row)) for row in part] for name, part in parts.items()}
+        parts = [[tuple(map(set_apart, row)) for row in part] for part in parts]
     try:
-        texts = (node.encode(), *map(msgspec.json.encode, parts.values()))
+        texts = (node.encode(), *map(msgspec.json.encode, parts))
     except (TypeError, ValueError, OverflowError):
         return None
     formats = [Format.TEXT] * len(texts) + [Format.BINARY] * len(payloads) if payloads else None
-    return Statement(_text(tuple(parts), len(payloads)), (*texts, *payloads), formats) if parts else None
+    return Statement(_text(kinds, len(payloads)), (*texts, *payloads), formats) if parts else None
 
 
 @lru_cache(maxsize=512)
-def _text(parts: tuple[str, ...], payload_count: int) -> str:
-    """Build the statement for the named parts. Updates run before inserts, as in `write.batch`."""
-    rows = {part: f"jsonb_array_elements(${number}::jsonb) AS given" for number, part in enumerate(parts, 2)}
-    binary = range(2 + len(parts), 2 + len(parts) + payload_count)
-    sagas = [part for part in parts if part in ("updates", "starts")]
-    written = " UNION ALL ".join(f"SELECT id FROM {part}" for part in sagas)
+def _text(kinds: tuple[RowKind, ...], payload_count: int) -> str:
+    """Build the statement for these kinds of rows. Updates run before inserts, as in `write.batch`."""
+    rows = {kind: f"jsonb_array_elements(${number}::jsonb) AS given" for number, kind in enumerate(kinds, 2)}
+    binary = range(2 + len(kinds), 2 + len(kinds) + payload_count)
+    sagas = [kind for kind in kinds if kind.table is schema.saga]
+    written = " UNION ALL ".join(f"SELECT id FROM {kind.name}" for kind in sagas)
     clauses = [
         _FENCE,
-        *((_updates if part == "updates" else _starts)(rows[part], binary) for part in sagas),
+        *((_starts if kind.inserts else _updates)(rows[kind], binary) for kind in sagas),
         f"written AS MATERIALIZED ({written})",
-        *(f"{part} AS ({_children(part, rows[part], binary)})" for part in parts if part not in sagas),
+        *(f"{kind.name} AS ({_children(kind, rows[kind], binary)})" for kind in kinds if kind not in sagas),
     ]
     return f"WITH {', '.join(clauses)} SELECT json_agg(id) FROM written"
 
@@ -77,7 +78,7 @@ def _updates(rows: str, binary: range) -> str:
 
     The update has no join, because with poor statistics the planner would scan all of `saga` for it.
     """
-    values = _values(schema.saga, (*encode.SAGA_CHANGES, "id"), binary)
+    values = _values(schema.saga, encode.UPDATES.columns, binary)
     changes = ", ".join(values[name] for name in encode.SAGA_CHANGES)
     return f"""guard AS MATERIALIZED (
         SELECT given, locked.id FROM {rows}, LATERAL (
@@ -96,24 +97,14 @@ def _starts(rows: str, binary: range) -> str:
     return f"starts AS ({insert} WHERE EXISTS (TABLE fence) ON CONFLICT DO NOTHING RETURNING id)"
 
 
-def _children(part: str, rows: str, binary: range) -> str:
+def _children(kind: RowKind, rows: str, binary: range) -> str:
     """Upsert rows that belong to the written sagas."""
-    tables: dict[str, tuple[Table, Sequence[str], Sequence[str]]] = {
-        "intents": (schema.intent, encode.INTENT_COLUMNS, encode.INTENT_CHANGES),
-        "announced": (schema.intent, encode.ANNOUNCED_COLUMNS, encode.INTENT_CHANGES),
-        "dead_letters": (schema.dead_letter, encode.DEAD_LETTER_COLUMNS, encode.DEAD_LETTER_CHANGES),
-        "steps": (schema.saga_step, encode.STEP_COLUMNS, ()),
-        "labels": (schema.saga_label, encode.LABEL_COLUMNS, ()),
-        "participants": (schema.saga_participant, encode.PARTICIPANT_COLUMNS, ()),
-    }
-    table, columns, changed = tables[part]
-    values = {**_values(table, columns, binary), **(encode.ANNOUNCED_CONSTANTS if part == "announced" else NONE)}
-    changes = ", ".join(f'"{name}" = excluded."{name}"' for name in changed)
+    values = {**_values(kind.table, kind.columns, binary), **kind.constants}
+    changes = ", ".join(f'"{name}" = excluded."{name}"' for name in kind.changed)
     # IS TRUE turns the subquery into a hash lookup instead of a nested loop.
     return (
-        f"{_insert(table, values, rows)} WHERE ({values['saga_id']} IN (TABLE written)) IS TRUE "
-        f"ON CONFLICT ({_names(column.name for column in table.primary_key)}) "
-        + (f"DO UPDATE SET {changes}" if changed else "DO NOTHING")
+        f"{_insert(kind.table, values, rows)} WHERE ({values['saga_id']} IN (TABLE written)) IS TRUE "
+        f"ON CONFLICT ({_names(kind.key)}) " + (f"DO UPDATE SET {changes}" if changes else "DO NOTHING")
     )
 
 

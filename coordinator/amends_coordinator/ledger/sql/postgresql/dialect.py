@@ -18,6 +18,7 @@ import re
 import socket
 import time
 from contextlib import suppress
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -32,7 +33,7 @@ from sqlalchemy.schema import CreateSchema
 
 from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind, Server
 from amends_coordinator.ledger.sql.encryption import PLAINTEXT
-from amends_coordinator.ledger.sql.instants import instant_to_text
+from amends_coordinator.ledger.sql.instants import optional_text
 from amends_coordinator.ledger.sql.postgresql import pipeline, primary
 from amends_coordinator.ledger.sql.postgresql.advisory_lock import lock_for_migration
 from amends_coordinator.ledger.sql.postgresql.arrays import Arrays
@@ -69,6 +70,8 @@ SLOW_HOST_GRACE_S = 1.0
 _WRITE_MODE = "READ COMMITTED READ WRITE"
 _BEGIN_WRITE = pipeline.Statement(f"BEGIN ISOLATION LEVEL {_WRITE_MODE}")
 _GENERIC_PLANS = ", set_config('plan_cache_mode', 'force_generic_plan', true)"
+_TUPLES_OK = ExecStatus.TUPLES_OK
+_decode_ids = msgspec.json.Decoder(list[str]).decode
 
 _CONFLICTS = frozenset({"40001", "40P01"})  # serialization failure, deadlock
 _LOCKED = frozenset({"55P03", "57014"})  # lock timeout, statement timeout
@@ -155,7 +158,7 @@ class PostgresqlDialect:
 
     def interrupter(self, connection: Connection) -> Callable[[], None]:
         """Shut the socket down. A frozen server keeps connections open, so nothing else would end the wait."""
-        driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the psycopg connection.
+        driver = _driver(connection)
 
         def interrupt() -> None:
             with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(driver.fileno())) as line:
@@ -208,7 +211,7 @@ class PostgresqlDialect:
         if "backend_pid" not in connection.info:
             # Prepared statements save planning time, but outlive the transaction. Use them only on a direct
             # connection. A pooler reports a process id of its own making in the handshake.
-            driver: Any = connection.connection.driver_connection
+            driver = _driver(connection)
             connection.info["backend_pid"] = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
             if connection.info["backend_pid"] == driver.info.backend_pid:
                 driver.prepare_threshold = 5
@@ -216,33 +219,31 @@ class PostgresqlDialect:
 
     def begin_batch(self, connection: Connection, node: str, rows: Callable[[], BatchRows]) -> Sequence[str]:
         """Send BEGIN, the settings and the batch together. The caller's separate statements diagnose any error."""
-        if "backend_pid" not in connection.info:  # The separate statements would copy large payloads many times.
+        info = connection.info
+        if "backend_pid" not in info:  # The separate statements would copy large payloads many times.
             self.begin_write(connection)
             self.roll_back(connection)
-        if (batch := batch_statement(node, rows())) is not None:
-            driver: Any = connection.connection.driver_connection
-            statements = [_BEGIN_WRITE, pipeline.Statement(self._set_local + _GENERIC_PLANS), batch]
-            if time.monotonic() >= self._replan_s:
-                self._replan_s = time.monotonic() + REPLAN_INTERVAL_S
-                statements.insert(1, pipeline.Statement("DISCARD PLANS"))
-            connection.begin()  # Begins SQLAlchemy's transaction state and sends nothing.
-            try:
-                results = pipeline.execute(driver.pgconn, statements, connection.info.get("prepared"))
-            except psycopg.Error as error:
-                raise OperationalError("BEGIN", None, error) from error
-            if results[-1].status == ExecStatus.TUPLES_OK:
-                state, written = (result for result in results if result.status == ExecStatus.TUPLES_OK)
-                identity, is_synchronous, is_suspect = (state.get_value(0, column) or b"" for column in range(3))
-                connection.info["server"] = Server(identity.decode(), is_synchronous == b"t")
-                if is_suspect == b"t":
-                    _require_primary(connection)
-                return msgspec.json.decode(written.get_value(0, 0) or b"[]", type=list[str])
+        if (batch := batch_statement(node, rows())) is None:
+            self.begin_write(connection)
+            return ()
+        statements = [_BEGIN_WRITE, self._batch_settings, batch]
+        if time.monotonic() >= self._replan_s:
+            self._replan_s = time.monotonic() + REPLAN_INTERVAL_S
+            statements.insert(1, pipeline.Statement("DISCARD PLANS"))
+        try:
+            results = pipeline.execute(_driver(connection).pgconn, statements, info.get("prepared"))
+        except psycopg.Error as error:
+            raise OperationalError("BEGIN", None, error) from error
+        if results[-1].status != _TUPLES_OK:
             self.roll_back(connection)
             self.begin_write(connection)
             self.wait_briefly(connection)  # The error may have been a full lock timeout.
-        else:
-            self.begin_write(connection)
-        return ()
+            return ()
+        state, written = [result for result in results if result.status == _TUPLES_OK]
+        info["server"] = Server((state.get_value(0, 0) or b"").decode(), state.get_value(0, 1) == b"t")
+        if state.get_value(0, 2) == b"t":
+            _require_primary(connection)
+        return _decode_ids(written.get_value(0, 0) or b"[]")
 
     def begin_read(self, connection: Connection) -> None:
         self._begin(connection, "REPEATABLE READ READ ONLY")
@@ -263,7 +264,7 @@ class PostgresqlDialect:
         Whoever cancels the wait, PostgreSQL reports success with only a warning. That counts as a lost reply here, so
         the writer looks for the primary again and resends the transaction.
         """
-        driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the psycopg connection.
+        driver = _driver(connection)
         sources: list[str | None] = []
 
         def on_notice(notice: psycopg.errors.Diagnostic) -> None:
@@ -288,6 +289,8 @@ class PostgresqlDialect:
         connection.commit()  # Ends SQLAlchemy's transaction state and sends nothing.
 
     def roll_back(self, connection: Connection) -> None:
+        if not connection.in_transaction():  # SQLAlchemy has not seen `begin_batch`, and would send nothing.
+            connection.begin()
         connection.rollback()
         if connection.info.get("prepared"):  # psycopg may or may not have deallocated them with its own.
             connection.info["prepared"] = {}
@@ -306,9 +309,11 @@ class PostgresqlDialect:
             index_elements=list(key), set_={name: statement.excluded[name] for name in changed}
         )
 
-    def instant(self, value: Instant | None) -> object:
+    @staticmethod
+    @lru_cache(maxsize=1024)  # The rows of a decision repeat a few instants.
+    def instant(value: Instant | None) -> object:
         """Return text, which is cheaper to build than a datetime."""
-        return None if value is None else instant_to_text(value) + "+00"
+        return None if value is None else f"{optional_text(value)}+00"
 
     def classify(self, error: DBAPIError) -> DatabaseErrorKind:
         state = _sqlstate(error)
@@ -338,10 +343,15 @@ class PostgresqlDialect:
         del error
         return False
 
+    @cached_property
+    def _batch_settings(self) -> pipeline.Statement:
+        """Available once a transaction has begun."""
+        return pipeline.Statement(self._set_local + _GENERIC_PLANS)
+
     def _begin(self, connection: Connection, mode: str) -> None:
         """Begin a transaction, apply the settings and check the server, in one round trip."""
         self._set_local = self._set_local or self._inspect_server(connection)
-        driver: Any = connection.connection.driver_connection
+        driver = _driver(connection)
         if not connection.in_transaction():
             connection.begin()  # Begins SQLAlchemy's transaction state and sends nothing.
         try:  # SQLAlchemy would return only the result of BEGIN.
@@ -428,11 +438,14 @@ class NotCommittedError(Exception):
         super().__init__(f"COMMIT returned {tag}: nothing was committed")
 
 
+def _driver(connection: Connection) -> Any:  # Any: SQLAlchemy does not type the psycopg connection.
+    return connection.connection.dbapi_connection
+
+
 def _require_primary(connection: Connection) -> None:
     """Refuse reads on a read-only server too, because another one may have newer rows."""
-    driver: Any = connection.connection.driver_connection
     try:
-        is_read_only = primary.is_read_only(driver)
+        is_read_only = primary.is_read_only(_driver(connection))
     except psycopg.Error as error:
         raise _disconnect(connection, error) from error
     if is_read_only:

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 CANCEL_TIMEOUT_S = 2.0
 """How long to wait for a cancellation to be sent, and again for it to take effect."""
 
+_OK, _PIPELINE_SYNC = ConnStatus.OK, ExecStatus.PIPELINE_SYNC
+
 
 class Statement(NamedTuple):
     """A statement with its parameters, which are text unless `formats` has each one's libpq format."""
@@ -49,23 +51,23 @@ def execute(connection: PGconn, statements: Sequence[Statement], prepared: dict[
         if prepared is None:
             connection.send_query_params(statement.encode(), parameters, param_formats=formats)
             continue
-        if statement not in prepared:
-            prepared[statement] = b"amends_%d" % len(prepared)
-            connection.send_prepare(prepared[statement], statement.encode())
-        connection.send_query_prepared(prepared[statement], parameters, param_formats=formats)
+        if (name := prepared.get(statement)) is None:
+            name = prepared[statement] = b"amends_%d" % len(prepared)
+            connection.send_prepare(name, statement.encode())
+        connection.send_query_prepared(name, parameters, param_formats=formats)
     connection.pipeline_sync()
     while connection.flush():
         _wait(connection, select.POLLIN | select.POLLOUT)
     results: list[PGresult] = []
-    while not results or results[-1].status != ExecStatus.PIPELINE_SYNC:
-        if connection.status != ConnStatus.OK:
-            raise OperationalError("the connection was closed")
+    while connection.status == _OK:
         if connection.is_busy():
             _wait(connection, select.POLLIN)
         elif (result := connection.get_result()) is not None:
+            if result.status == _PIPELINE_SYNC:
+                connection.exit_pipeline_mode()
+                return results
             results.append(result)
-    connection.exit_pipeline_mode()
-    return results[:-1]
+    raise OperationalError("the connection was closed")
 
 
 def commit(connection: PGconn, *, timeout_s: float | None, cancel: Callable[[], None]) -> str:

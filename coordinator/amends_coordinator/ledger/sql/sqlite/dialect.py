@@ -20,7 +20,7 @@ from sqlalchemy.pool import NullPool, QueuePool
 
 from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
 from amends_coordinator.ledger.sql.encryption import PLAINTEXT
-from amends_coordinator.ledger.sql.instants import instant_to_text
+from amends_coordinator.ledger.sql.instants import optional_text
 from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.sqlite.direct import MultiRow
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine, FromClause, Insert, Table
     from sqlalchemy.engine import URL, Dialect
 
-    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ledger.sql.dialect import BatchRows, BulkStatements, Lock
 
 _SQLITE_REASONS = {
@@ -66,6 +65,7 @@ class SqliteDialect:
         connect_arguments: Passed to `sqlite3.connect`.
     """
 
+    instant = staticmethod(optional_text)
     keyring = PLAINTEXT
     login = ""
     noun = "file"
@@ -168,14 +168,11 @@ class SqliteDialect:
             index_elements=list(key), set_={name: statement.excluded[name] for name in changed}
         )
 
-    def instant(self, value: Instant | None) -> object:
-        return None if value is None else instant_to_text(value)
-
     def wait_briefly(self, connection: Connection) -> None:
         """SQLite has no row locks."""
 
     def bulk_statements(self, compiler: Dialect) -> BulkStatements:
-        return MultiRow(self, compiler)
+        return MultiRow(compiler)
 
     def classify(self, error: DBAPIError) -> DatabaseErrorKind:
         refused = (DataError, IntegrityError, InterfaceError, NotSupportedError, ProgrammingError)

@@ -9,29 +9,22 @@ are still raised as SQLAlchemy exceptions.
 
 from __future__ import annotations
 
-import re
 import sqlite3
 from functools import lru_cache, partial
 from itertools import chain
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from sqlalchemy import bindparam, text
+from sqlalchemy import bindparam
 from sqlalchemy.exc import DBAPIError
 
-from amends_coordinator.ledger.sql.dialect import NONE
-
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from sqlalchemy import Column, Connection, Select, Table
     from sqlalchemy.engine import Dialect
-    from sqlalchemy.sql.elements import ClauseElement
 
-    from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ledger.sql.encode import ActualVersion, ExpectedVersion, Row
+    from amends_coordinator.ledger.sql.encode import ActualVersion, ExpectedVersion, Row, RowKind
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 MAX_ROWS = 32
@@ -42,25 +35,32 @@ MULTI_ROW = sqlite3.sqlite_version_info >= (3, 33)
 
 
 def execute(connection: Connection, text: str, values: Sequence[object] = ()) -> sqlite3.Cursor:
-    return _translated(text, driver_of(connection).execute, text, values)
+    try:
+        return _driver(connection).execute(text, values)
+    except sqlite3.Error as error:
+        raise _translated(text, error) from error
 
 
 def fetch(connection: Connection, text: str, values: Sequence[object]) -> list[Any]:
-    return _translated(text, execute(connection, text, values).fetchall)
+    try:
+        return _driver(connection).execute(text, values).fetchall()
+    except sqlite3.Error as error:
+        raise _translated(text, error) from error
 
 
 def commit(connection: Connection) -> None:
-    if connection.in_transaction():  # A statement went through SQLAlchemy, which now tracks the transaction.
-        connection.commit()
-    else:
-        _translated("COMMIT", driver_of(connection).commit)
+    try:
+        # After a statement went through SQLAlchemy, it tracks the transaction.
+        (connection if connection.in_transaction() else _driver(connection)).commit()
+    except sqlite3.Error as error:
+        raise _translated("COMMIT", error) from error
 
 
 def roll_back(connection: Connection) -> None:
-    if connection.in_transaction():
-        connection.rollback()
-    else:
-        _translated("ROLLBACK", driver_of(connection).rollback)
+    try:
+        (connection if connection.in_transaction() else _driver(connection)).rollback()
+    except sqlite3.Error as error:
+        raise _translated("ROLLBACK", error) from error
 
 
 def register_adapters() -> None:
@@ -74,43 +74,35 @@ def _none(value: None) -> None:
     return value
 
 
-def driver_of(connection: Connection) -> sqlite3.Connection:
-    driver = connection.connection.driver_connection
-    if not isinstance(driver, sqlite3.Connection):
-        raise TypeError(f"not a connection of SQLite's driver: {driver!r}")
-    return driver
+def _driver(connection: Connection) -> sqlite3.Connection:
+    driver: Any = connection.connection.dbapi_connection  # SQLAlchemy types it only as a PEP 249 connection.
+    return driver  # type: ignore[no-any-return]  # as above
 
 
-def _translated(text: str, call: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
-    try:
-        return call(*arguments, **named)
-    except sqlite3.Error as error:
-        raise DBAPIError.instance(text, None, error, sqlite3.Error, hide_parameters=True) from error
+def _translated(text: str, error: sqlite3.Error) -> Exception:
+    return DBAPIError.instance(text, None, error, sqlite3.Error, hide_parameters=True)
 
 
 class Direct:
-    """A statement whose `text` depends on the number of rows. `permute` reorders a row to match its parameters."""
+    """A statement whose `text` depends on the number of rows."""
 
-    def __init__(self, text: Callable[[int], str], permute: Callable[[Row], Row] | None = None) -> None:
-        self._text, self._permute = lru_cache(text), permute
+    def __init__(self, text: Callable[[int], str]) -> None:
+        self._text = lru_cache(text)
+        self._max_rows = MAX_ROWS if MULTI_ROW else 1
 
     def run(self, connection: Connection, values: Sequence[Row]) -> int:
-        if not values:
-            return 0
-        rows = values if self._permute is None else [*map(self._permute, values)]
-        changed, size = 0, MAX_ROWS if MULTI_ROW else 1
-        for start in range(0, len(rows), size):
-            chunk = rows[start : start + size]
-            changed += execute(connection, self._text(len(chunk)), [*chain.from_iterable(chunk)]).rowcount
-        return changed
+        if len(values) <= self._max_rows:
+            return execute(connection, self._text(len(values)), [*chain.from_iterable(values)]).rowcount
+        size = self._max_rows
+        return sum(self.run(connection, values[start : start + size]) for start in range(0, len(values), size))
 
 
-def _insert(statement: ClauseElement, names: Sequence[str], dialect: Dialect) -> Direct:
-    """Repeat the VALUES row of an insert. `names` lists its parameters in the order of a row's values."""
-    compiled = statement.compile(dialect=dialect, column_keys=list(names))
-    head, row, tail = re.split(r"(?<= VALUES )(\(.*\))(?= ON CONFLICT)", str(compiled))
-    taken = tuple(getattr(compiled, "positiontup", ()))  # only compilers of positional dialects have one
-    return Direct(lambda count: head + ", ".join([row] * count) + tail, _permutation(taken, names))
+def _insert_text(kind: RowKind, count: int) -> str:
+    names = ", ".join(f'"{name}"' for name in (*kind.columns, *kind.constants))
+    rows = ", ".join([f"({', '.join([*'?' * len(kind.columns), *kind.constants.values()])})"] * count)
+    changes = ", ".join(f'"{name}" = excluded."{name}"' for name in kind.changed)
+    conflict = f"({', '.join(kind.key)}) DO UPDATE SET {changes}" if changes else "DO NOTHING"
+    return f"INSERT INTO {kind.table.name} ({names}) VALUES {rows} ON CONFLICT {conflict}"  # noqa: S608 - our names
 
 
 def _update_text(table: str, changed: Sequence[str], key: Sequence[str], count: int) -> str:
@@ -129,29 +121,14 @@ def _update_text(table: str, changed: Sequence[str], key: Sequence[str], count: 
 class MultiRow:
     """Implements `dialect.BulkStatements` for SQLite."""
 
-    def __init__(self, dialect: SqlDialect, compiler: Dialect) -> None:
-        self._dialect = dialect
+    def __init__(self, compiler: Dialect) -> None:
         self._compiler = compiler
 
-    def insert_new(self, table: Table, columns: Sequence[str]) -> Direct:
-        return _insert(self._dialect.insert_new(table), columns, self._compiler)
+    def insert(self, kind: RowKind) -> Direct:
+        return Direct(partial(_insert_text, kind))
 
-    def insert_or_update(
-        self,
-        table: Table,
-        columns: Sequence[str],
-        *,
-        key: Sequence[str],
-        changed: Sequence[str],
-        constants: Mapping[str, str] = NONE,
-    ) -> Direct:
-        statement = self._dialect.insert_or_update(table, key=key, changed=changed)
-        if constants:
-            statement = statement.values({name: text(value) for name, value in constants.items()})
-        return _insert(statement, columns, self._compiler)
-
-    def update(self, table: Table, changed: Sequence[str], *, key: Sequence[str]) -> Direct:
-        return Direct(partial(_update_text, table.name, changed, key))
+    def update(self, kind: RowKind) -> Direct:
+        return Direct(partial(_update_text, kind.table.name, kind.changed, kind.key))
 
     def select_by_id(self, query: Select[*tuple[Any, ...]], id_column: Column[Any]) -> PaddedIds:
         return PaddedIds(query, id_column, self._compiler)
@@ -204,12 +181,6 @@ class Guard:
             f"FROM (VALUES {rows}) AS seen LEFT JOIN {saga} ON {saga}.id = seen.column1 "
             f"WHERE {saga}.version IS NOT seen.column2 OR {saga}.owner IS NOT seen.column3"
         )
-
-
-def _permutation(taken: Sequence[str], names: Sequence[str]) -> Callable[[Row], Row]:
-    """Return a function that reorders a row of at least two values from `names` to `taken`."""
-    permuted: Callable[[Row], Row] = itemgetter(*[names.index(name) for name in taken])
-    return permuted
 
 
 def _padded(items: Sequence[T]) -> list[T]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections import defaultdict
 from contextlib import suppress
 from threading import Lock
 from typing import TYPE_CHECKING
@@ -23,9 +24,9 @@ from amends_coordinator.ledger.sql import encode, schema
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
-    from sqlalchemy import Connection, Insert, RowMapping, Table
+    from sqlalchemy import Connection, Insert, RowMapping
 
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Failure
@@ -33,8 +34,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import AuditEntry, Write
 
-_OWNER_COLUMNS = frozenset({"version", "written_by"})
-"""Columns that a command does not copy from its decision."""
+_COMMAND_CHANGES = [name for name in encode.SAGA_CHANGES if name not in ("version", "written_by")]
+"""The saga columns that a command copies from its decision."""
 
 # Statements are built once, because a bulk retry runs them thousands of times.
 _SAGA = schema.saga.c
@@ -86,27 +87,18 @@ def append_if_unchanged(connection: Connection, dialect: SqlDialect, write: Writ
 
 
 def _store(connection: Connection, dialect: SqlDialect, write: Write) -> None:
-    encrypt = dialect.keyring.encrypt
-    *changes, _ = encrypt(schema.saga, (*encode.SAGA_CHANGES, "id"), [encode.saga_update(write, "", _identity)])[0]
-    columns = zip(encode.SAGA_CHANGES, changes, strict=True)
-    _change_saga(connection, write.saga.id, {name: value for name, value in columns if name not in _OWNER_COLUMNS})
-    intents = encrypt(schema.intent, encode.INTENT_COLUMNS, encode.intents(write.saga, write.intents, _identity).whole)
-    if intents:
-        put = _upsert(dialect, schema.intent, encode.INTENT_KEY, encode.INTENT_CHANGES)
-        connection.execute(put, _named(encode.INTENT_COLUMNS, intents))
-    letters = encrypt(
-        schema.dead_letter, encode.DEAD_LETTER_COLUMNS, encode.dead_letters(write.saga, write.dead_letters, _identity)
-    )
-    if letters:
-        put = _upsert(dialect, schema.dead_letter, ("id",), encode.DEAD_LETTER_CHANGES)
-        connection.execute(put, _named(encode.DEAD_LETTER_COLUMNS, letters))
+    rows = _named_rows(dialect, write)
+    (changes,) = rows[encode.UPDATES]
+    _change_saga(connection, write.saga.id, {name: changes[name] for name in _COMMAND_CHANGES})
+    for kind in (encode.INTENTS, encode.DEAD_LETTERS):
+        if rows[kind]:
+            connection.execute(_upsert(dialect, kind), rows[kind])
 
 
 def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> bool:
     """Store a signal in a saga that has changed since the decision, unless its step no longer takes one."""
     table, now = schema.intent, write.saga.updated_time
-    rows = encode.intents(write.saga, write.intents, _identity).whole
-    (new,) = _named(encode.INTENT_COLUMNS, dialect.keyring.encrypt(table, encode.INTENT_COLUMNS, rows))
+    (new,) = _named_rows(dialect, write)[encode.INTENTS]
     own = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
     found = connection.execute(select(table.c.state, table.c.response.is_(None)).where(own)).first()
     if found is None:
@@ -190,8 +182,8 @@ def put_dead_letters(
 
 
 @cached(LRUCache[object, object](2), lock=Lock())
-def _upsert(dialect: SqlDialect, table: Table, key: Sequence[str], changed: Sequence[str]) -> Insert:
-    return dialect.insert_or_update(table, key=key, changed=changed)
+def _upsert(dialect: SqlDialect, kind: encode.RowKind) -> Insert:
+    return dialect.insert_or_update(kind.table, key=kind.key, changed=kind.changed)
 
 
 def _locked(connection: Connection, saga_id: SagaId) -> RowMapping | None:
@@ -246,8 +238,12 @@ def put_audit(connection: Connection, audit: AuditEntry) -> None:
     connection.execute(insert(schema.audit_entry), row)
 
 
-def _named(columns: Sequence[str], values: Sequence[encode.Row]) -> list[dict[str, object]]:
-    return [dict(zip(columns, row, strict=True)) for row in values]
+def _named_rows(dialect: SqlDialect, write: Write) -> Mapping[encode.RowKind, list[dict[str, object]]]:
+    """Encode a decision in full, as parameters for SQLAlchemy."""
+    rows: defaultdict[encode.RowKind, list[dict[str, object]]] = defaultdict(list)
+    for kind, row in dialect.keyring.encrypt(encode.write_rows(write, "", _identity)):
+        rows[kind].append(dict(zip(kind.columns, row, strict=True)))
+    return rows
 
 
 def _identity(value: Instant | None) -> object:

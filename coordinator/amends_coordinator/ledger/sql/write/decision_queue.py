@@ -7,6 +7,7 @@ order. A decision whose rows are locked backs off, and delays only later decisio
 from __future__ import annotations
 
 from collections import deque
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from amends_coordinator.ports.ledger import NewSaga
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ledger.sql.write.batch import QueuedWrite
+    from amends_coordinator.ports.ledger import Write
 
 BATCH_LIMIT = 512
 """The maximum number of decisions per transaction."""
@@ -35,6 +37,8 @@ LONGEST_PAUSE_ALONE_S = 2.0
 LARGEST_DOUBLING = 16
 
 ISOLATED_LIMIT = 1_000
+
+_not_before_s = attrgetter("not_before_s")
 
 
 class DecisionQueue:
@@ -61,8 +65,10 @@ class DecisionQueue:
         if len(self._isolated) > ISOLATED_LIMIT:
             self._isolated.pop(next(iter(self._isolated)))
 
-    def answered(self, decision: QueuedWrite) -> None:
-        self._isolated.pop(decision.saga_id, None)
+    def answered(self, decisions: Sequence[QueuedWrite]) -> None:
+        if self._isolated:
+            for decision in decisions:
+                self._isolated.pop(decision.saga_id, None)
 
     def defer(self, decision: QueuedWrite, now_s: float) -> None:
         """Requeue a blocked decision with backoff, ahead of later decisions."""
@@ -78,25 +84,30 @@ class DecisionQueue:
         if not self._waiting:
             return []
         chosen: list[QueuedWrite] = []
-        room = BATCH_LIMIT - len(beside)
-        large_bytes = sum(map(_large_bytes, beside))
         later: deque[QueuedWrite] = deque()
-        open_to_starts = {decision.saga_id: isinstance(decision.content, NewSaga) for decision in beside}
+        room, large_bytes = BATCH_LIMIT - len(beside), 0
+        open_to_starts: dict[SagaId, bool] = {}
+        for decision in beside:
+            open_to_starts[decision.saga_id] = decision.is_start
+            large_bytes += decision.large_bytes
         for decision in self._waiting:
-            is_start = isinstance(decision.content, NewSaga)
-            ready = decision.not_before_s <= now_s and not decision.alone
-            if size := _large_bytes(decision):
-                ready = ready and large_bytes < LARGE_BATCH_BYTES
-            fits = decision.saga_id not in open_to_starts or (is_start and open_to_starts[decision.saga_id])
-            if ready and fits and len(chosen) < room:
-                chosen.append(decision)
-                if size:
-                    decision.is_large = True
-                    large_bytes += size
-                    self.taken_large_bytes += size
-            else:
+            saga_id = decision.saga_id
+            if (
+                not room
+                or decision.alone
+                or decision.not_before_s > now_s
+                or (saga_id in open_to_starts and not (decision.is_start and open_to_starts[saga_id]))
+                or (decision.large_bytes and large_bytes >= LARGE_BATCH_BYTES)
+            ):
                 later.append(decision)
-            open_to_starts[decision.saga_id] = is_start and fits and ready
+                open_to_starts[saga_id] = False
+                continue
+            chosen.append(decision)
+            open_to_starts[saga_id] = decision.is_start
+            room -= 1
+            if decision.large_bytes:
+                large_bytes += decision.large_bytes
+                self.taken_large_bytes += decision.large_bytes
         self._waiting = later
         return chosen
 
@@ -110,8 +121,7 @@ class DecisionQueue:
 
     def pause_s(self, now_s: float) -> float | None:
         """Return the time until a decision is ready, or None if the queue is empty."""
-        first = min((decision.not_before_s for decision in self._waiting), default=None)
-        return None if first is None else max(0.0, first - now_s)
+        return max(0.0, min(map(_not_before_s, self._waiting)) - now_s) if self._waiting else None
 
     def remove(self, chosen: Callable[[QueuedWrite], bool]) -> list[QueuedWrite]:
         removed = [decision for decision in self._waiting if chosen(decision)]
@@ -120,9 +130,9 @@ class DecisionQueue:
         return removed
 
 
-def _large_bytes(decision: QueuedWrite) -> int:
+def large_payload_bytes(content: NewSaga | Write) -> int:
     """Return the size of the payloads that a decision writes, or 0 if they are small."""
-    content, saga = decision.content, decision.content.saga
+    saga = content.saga
     if isinstance(content, NewSaga):
         size, intents = len(saga.input), saga.intents
     else:

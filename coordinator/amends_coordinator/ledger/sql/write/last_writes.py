@@ -7,73 +7,83 @@ after the commit is acknowledged.
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.ports.ledger import Write
-from amends_coordinator.sizes import ACKNOWLEDGED_WRITES_BYTES, LAST_WRITES_BYTES, state_bytes
+from msgspec import Struct
+
+from amends_coordinator.sizes import ACKNOWLEDGED_WRITES_BYTES, LAST_WRITES_BYTES
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.ports.ledger import NewSaga
+    from amends_coordinator.ledger.sql.write.batch import QueuedWrite
+    from amends_coordinator.ports.ledger import NewSaga, Write
 
+
+SENT_LIMIT = 20_000
+"""The number of sagas whose last write is remembered while its outcome is unknown."""
 
 STORED_LIMIT = 2_048
 """Beyond this many, acknowledged writes are forgotten. They are never resent, so that only costs a full update."""
 
 
-@dataclass(eq=False, slots=True)
-class _Last:
+class _Last(Struct):
     content: NewSaga | Write
+    version: int
     batch: str
     size_bytes: int
 
 
 class LastWrites:
-    """The last writes of up to `limit` sagas. Used only by the writer thread."""
+    """Used only by the writer thread."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self) -> None:
         # A plain dict scans all its deleted entries to find the oldest one.
-        self._of: OrderedDict[SagaId, _Last] = OrderedDict()
-        self._stored: OrderedDict[SagaId, None] = OrderedDict()
+        self._sent: OrderedDict[SagaId, _Last] = OrderedDict()
+        self._stored: OrderedDict[SagaId, _Last] = OrderedDict()
         self._size_bytes = 0
 
-    def sent(self, content: NewSaga | Write, batch: str) -> None:
-        """Record a write that passed the guard but is not committed yet."""
-        saga = content.saga
-        self._forget(saga.id)
-        last = self._of[saga.id] = _Last(content, batch, state_bytes(saga))
-        self._size_bytes += last.size_bytes
-        while len(self._of) > self._limit or (self._size_bytes > LAST_WRITES_BYTES and len(self._of) > 1):
-            self._forget(next(iter(self._of)))
+    def sent(self, decisions: Sequence[QueuedWrite], batch: str) -> None:
+        """Record writes that passed the guard, but whose commit was not acknowledged."""
+        self._add(self._sent, decisions, batch, instead_of=self._stored)
+        self._trim(self._stored, STORED_LIMIT, LAST_WRITES_BYTES, keep=0)
+        self._trim(self._sent, SENT_LIMIT, LAST_WRITES_BYTES)
 
-    def _forget(self, saga_id: SagaId) -> None:
-        last = self._of.pop(saga_id, None)
-        if last is not None:
-            self._size_bytes -= last.size_bytes
-            self._stored.pop(saga_id, None)
-
-    def stored(self, content: NewSaga | Write) -> None:
-        """Record that the write's commit was acknowledged."""
-        last = self._of.get(content.saga.id)
-        if last is not None and last.content is content:
-            self._stored[content.saga.id] = None
-            while len(self._stored) > STORED_LIMIT or (
-                self._size_bytes > ACKNOWLEDGED_WRITES_BYTES and len(self._stored) > 1
-            ):
-                self._forget(next(iter(self._stored)))
+    def stored(self, decisions: Sequence[QueuedWrite], batch: str) -> None:
+        """Record writes whose commit was acknowledged."""
+        self._add(self._stored, decisions, batch, instead_of=self._sent)
+        self._trim(self._stored, STORED_LIMIT, ACKNOWLEDGED_WRITES_BYTES)
 
     def before(self, write: Write) -> Saga | None:
         """Return the stored saga at the version that `write` saw, or None if it is unknown."""
-        last = self._of.get(write.saga.id)
-        if last is None or write.saga.id not in self._stored:
-            return None
-        version = last.content.seen_version + 1 if isinstance(last.content, Write) else 1
-        return last.content.saga if version == write.seen_version else None
+        last = self._stored.get(write.saga.id)
+        return last.content.saga if last is not None and last.version == write.seen_version else None
 
-    def was_sent(self, write: Write, batch: str) -> bool:
+    def was_sent(self, decision: QueuedWrite, batch: str) -> bool:
         """Return whether an equal write was sent in `batch`."""
-        last = self._of.get(write.saga.id)
+        last, write = self._sent.get(decision.saga_id) or self._stored.get(decision.saga_id), decision.content
         return last is not None and last.batch == batch and (last.content is write or last.content == write)
+
+    def _add(
+        self,
+        writes: dict[SagaId, _Last],
+        decisions: Sequence[QueuedWrite],
+        batch: str,
+        *,
+        instead_of: dict[SagaId, _Last],
+    ) -> None:
+        size_bytes = self._size_bytes
+        for decision in decisions:
+            saga_id = decision.saga_id
+            if older := writes.pop(saga_id, None) or instead_of.pop(saga_id, None):
+                size_bytes -= older.size_bytes
+            writes[saga_id] = _Last(decision.content, decision.version, batch, decision.size_bytes)
+            size_bytes += decision.size_bytes
+        self._size_bytes = size_bytes
+
+    def _trim(self, writes: OrderedDict[SagaId, _Last], limit: int, limit_bytes: int, *, keep: int = 1) -> None:
+        """Forget the oldest of `writes`. `limit_bytes` applies to all remembered writes together."""
+        while len(writes) > (keep if self._size_bytes > limit_bytes else limit):
+            self._size_bytes -= writes.popitem(last=False)[1].size_bytes

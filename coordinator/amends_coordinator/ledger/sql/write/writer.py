@@ -34,22 +34,14 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from amends._shared.threads import to_thread
 from amends._shared.tracing import untraced
 from amends_coordinator.ledger.sql.connection import Begin, DataRefusedError, LockWaitError, WriteConnection
+from amends_coordinator.ledger.sql.encode import start_rows, write_rows
 from amends_coordinator.ledger.sql.membership import lock_own_row
-from amends_coordinator.ledger.sql.write.batch import (
-    Applied,
-    Batch,
-    LockedElsewhere,
-    QueuedWrite,
-    Statements,
-    Transaction,
-    Verdict,
-    encode_decision,
-    encrypt_decision,
-)
-from amends_coordinator.ledger.sql.write.decision_queue import DecisionQueue
+from amends_coordinator.ledger.sql.write.batch import WRITTEN, Batch, QueuedWrite, Statements, Verdict
+from amends_coordinator.ledger.sql.write.decision_queue import DecisionQueue, large_payload_bytes
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NewSaga, Write, WriteRefusedError
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -58,15 +50,11 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import NodeId
     from amends_coordinator.ledger.sql.dialect import Server, SqlDialect
-    from amends_coordinator.ledger.sql.write.batch import DecisionRows
 
 T = TypeVar("T")
 
 BatchWritten: TypeAlias = "Callable[[int, float], None]"
 """Called with the number of decisions in a batch and its duration in seconds."""
-
-SENT_LIMIT = 20_000
-"""The number of sagas whose last write is remembered."""
 
 EARLY_FLUSH_COUNT = 32
 """This many writes go to the thread without waiting for the end of the event loop's iteration.
@@ -144,7 +132,8 @@ class Writer:
         self._node = node
         self._retry_timeout_s = retry_timeout_s
         self._connection = WriteConnection(dialect)
-        self._statements = Statements(dialect, self._connection.compiler)
+        self._last = LastWrites()
+        self._statements = Statements(dialect, self._connection.compiler, node, self._last.was_sent)
         self._loop = asyncio.get_running_loop()
         self._pending: list[_Item | _Stop] = []
         self._queue: queue.SimpleQueue[list[_Item | _Stop]] = queue.SimpleQueue()
@@ -155,7 +144,6 @@ class Writer:
         self._running = True
         self._stopping = threading.Event()
         self._batch_number = 0
-        self._last = LastWrites(SENT_LIMIT)
         self._pause_s = _FIRST_PAUSE_S
         self._statistics = Statistics()
         self._sent_time_s: float | None = None
@@ -172,10 +160,18 @@ class Writer:
         """The server of the last commit. Any thread may read this."""
         return self._connection.server
 
-    def decide(self, content: NewSaga | Write) -> asyncio.Future[Verdict]:
-        """Queue a decision. The future resolves to its verdict or raises `LedgerError`."""
+    def start(self, new: NewSaga, size_bytes: int) -> asyncio.Future[Verdict]:
+        """Queue a new saga, given its `state_bytes`. The future resolves to its verdict or raises `LedgerError`."""
         future: asyncio.Future[Verdict] = self._loop.create_future()
-        self._put(QueuedWrite(future, time.monotonic(), content, content.saga.id))
+        large_bytes = large_payload_bytes(new) if size_bytes > LARGE_BYTES else 0
+        self._put(QueuedWrite(future, time.monotonic(), new, new.saga.id, 1, size_bytes, large_bytes, is_start=True))
+        return future
+
+    def append(self, write: Write, version: int, size_bytes: int) -> asyncio.Future[Verdict]:
+        """Like `start`, for the decision that gives a saga this version. `state_bytes` omits a client's steps."""
+        future: asyncio.Future[Verdict] = self._loop.create_future()
+        large_bytes = large_payload_bytes(write) if size_bytes > LARGE_BYTES or write.steps else 0
+        self._put(QueuedWrite(future, time.monotonic(), write, write.saga.id, version, size_bytes, large_bytes))
         return future
 
     def run(self, task: Callable[[Connection], T], *, urgent: bool = False) -> asyncio.Future[T]:
@@ -242,38 +238,42 @@ class Writer:
     # ---- everything below runs in the thread ----
 
     def _run(self) -> None:
-        while self._running or self._decisions or self._tasks or self._reads:
-            self._collect(0.0 if self._tasks or self._reads else self._decisions.pause_s(time.monotonic()))
-            try:
-                with untraced():
+        with untraced():
+            while self._running or self._decisions or self._tasks or self._reads:
+                self._wait(0.0 if self._tasks or self._reads else self._decisions.pause_s(time.monotonic()))
+                try:
                     self._work()
-            except Exception as error:  # noqa: BLE001 - a bug must not end the thread and hang every caller
-                _log.exception("ledger writer failed")
-                self._connection.drop()
-                failed, self._reads = [*self._in_progress, *self._reads], []
-                self._fail(failed, LedgerUnavailableError(f"the ledger's writer failed: {error!r}"))
+                except Exception as error:  # noqa: BLE001 - a bug must not end the thread and hang every caller
+                    _log.exception("ledger writer failed")
+                    self._connection.drop()
+                    failed, self._reads = [*self._in_progress, *self._reads], []
+                    self._fail(failed, LedgerUnavailableError(f"the ledger's writer failed: {error!r}"))
         self._connection.close()
 
-    def _collect(self, wait_s: float | None) -> None:
-        """Drain the queue, waiting up to `wait_s` for the first item (None: indefinitely)."""
-        wait = wait_s is None or wait_s > 0
-        while True:
-            try:
-                arrived = self._queue.get(block=wait, timeout=wait_s)
-            except queue.Empty:
-                return
-            wait = False
-            for item in arrived:
-                if isinstance(item, QueuedWrite):
-                    self._decisions.add(item)
-                elif isinstance(item, _Task):
-                    self._tasks.insert(
-                        sum(task.urgent for task in self._tasks) if item.urgent else len(self._tasks), item
-                    )
-                elif isinstance(item, _Read):
-                    self._reads.append(item)
-                else:
-                    self._running = False
+    def _wait(self, wait_s: float | None) -> None:
+        """Wait up to `wait_s` for new items (None: indefinitely), and drain the queue."""
+        try:
+            arrived = self._queue.get(timeout=wait_s)
+        except queue.Empty:
+            return
+        self._accept(arrived)
+        self._collect()
+
+    def _collect(self) -> None:
+        """Drain the queue without waiting."""
+        while not self._queue.empty():
+            self._accept(self._queue.get())
+
+    def _accept(self, arrived: list[_Item | _Stop]) -> None:
+        for item in arrived:
+            if isinstance(item, QueuedWrite):
+                self._decisions.add(item)
+            elif isinstance(item, _Task):
+                self._tasks.insert(sum(task.urgent for task in self._tasks) if item.urgent else len(self._tasks), item)
+            elif isinstance(item, _Read):
+                self._reads.append(item)
+            else:
+                self._running = False
 
     def _work(self) -> None:
         """Run one task, then one batch, then one isolated decision. Then confirm the reads that these did not."""
@@ -282,12 +282,10 @@ class Writer:
             task = self._tasks.popleft()
             self._in_progress = (task,)
             self._run_task(task)
-        chosen = self._decisions.take_batch(time.monotonic())
-        if chosen:
+        if chosen := self._decisions.take_batch(time.monotonic()):
             self._in_progress = chosen
             self._send(self._new_batch(chosen, is_open=True))
-        alone = self._decisions.take_alone(time.monotonic())
-        if alone is not None:
+        if (alone := self._decisions.take_alone(time.monotonic())) is not None:
             self._in_progress = (alone,)
             self._send(self._new_batch([alone]), wait_briefly=True)
         self._in_progress = ()
@@ -304,15 +302,23 @@ class Writer:
 
     def _new_batch(self, decisions: list[QueuedWrite], *, is_open: bool = False) -> Batch:
         self._batch_number += 1
-        batch = Batch(f"{self._node}:{self._batch_number}", is_open=is_open)
+        batch = Batch(f"{self._node}:{self._batch_number}", [], is_open)
         self._join(batch, decisions)
         return batch
 
     def _join(self, batch: Batch, decisions: list[QueuedWrite]) -> None:
         """Add decisions to a batch, and reject those that cannot be encoded."""
+        dialect, name = self._dialect, batch.name
+        instant, keyring = dialect.instant, dialect.keyring
         for decision in decisions:
+            content = decision.content
             try:
-                decision.rows = self._rows_of(decision.content, batch.name)
+                if isinstance(content, NewSaga):
+                    rows = start_rows(content, name, instant)
+                else:
+                    before = self._last.before(content) if dialect.prefers_partial_updates else None
+                    rows = write_rows(content, name, instant, before)
+                decision.rows = keyring.encrypt(rows) if keyring.encrypts else rows
             except Exception as error:  # noqa: BLE001 - whatever it is, it came from this decision's values
                 self._fail([decision], _refusal(decision, error))
             else:
@@ -321,29 +327,23 @@ class Writer:
     def _close(self, batch: Batch) -> None:
         """Add the decisions that arrived while the transaction was beginning."""
         batch.is_open = False
-        self._collect(0.0)
+        self._collect()
         joining = self._decisions.take_batch(time.monotonic(), beside=batch.decisions)
         if joining:
             self._in_progress = [*batch.decisions, *joining]
             self._join(batch, joining)
 
-    def _rows_of(self, content: NewSaga | Write, batch_name: str) -> DecisionRows:
-        before = None
-        if isinstance(content, Write) and self._dialect.prefers_partial_updates:
-            before = self._last.before(content)
-        rows = encode_decision(content, batch_name, self._dialect.instant, before=before)
-        return encrypt_decision(rows, self._dialect.keyring, new=not isinstance(content, Write))
-
     def _send(self, batch: Batch, *, wait_briefly: bool = False) -> None:
         """Send a batch until it commits, is split, is deferred or times out."""
         while batch.decisions:
             try:
-                verdicts = self._transact(
-                    lambda connection: self._apply(connection, batch),
+                others = self._transact(
+                    partial(self._apply, batch),
                     wait_briefly=wait_briefly,
                     begin=None if wait_briefly else partial(self._begin, batch),
                 )
             except LedgerUnavailableError as error:
+                self._last.sent(batch.written, batch.name)  # The commit may have succeeded.
                 self._back_off(error)
                 batch.decisions = self._drop_expired(batch.decisions, error)
             except LedgerError as error:
@@ -356,24 +356,19 @@ class Writer:
                 self._split(batch, error, self._refuse, wait_briefly=wait_briefly)
                 return
             else:
-                self._complete(batch, verdicts)
+                self._complete(batch, others)
                 return
 
     def _begin(self, batch: Batch, connection: Connection) -> None:
-        batch.mark_written(self._dialect.begin_batch(connection, self._node, batch.rows))
+        batch.begun_ids = self._dialect.begin_batch(connection, self._node, batch.rows)
 
-    def _apply(self, connection: Connection, batch: Batch) -> list[Verdict]:
-        transaction = Transaction(connection, self._statements, self._node)
-        if not batch.written:  # Otherwise the fence is already locked.
-            transaction.require_unfenced()
+    def _apply(self, batch: Batch, connection: Connection) -> dict[QueuedWrite, Verdict]:
+        if not batch.begun_ids:  # Otherwise the fence is already locked.
+            self._statements.require_unfenced(connection)
             if batch.is_open:
                 self._close(batch)
         batch.is_open = False
-        verdicts = transaction.apply(batch, self._last)
-        for decision, verdict in zip(batch.decisions, verdicts, strict=True):
-            if isinstance(verdict, Applied) and verdict.by_this:
-                self._last.sent(decision.content, batch.name)
-        return verdicts
+        return self._statements.apply(connection, batch)
 
     def _split(
         self, batch: Batch, error: Exception, end: Callable[[QueuedWrite, Exception], None], *, wait_briefly: bool
@@ -402,31 +397,31 @@ class Writer:
         if self._drop_expired([decision], error):
             self._decisions.defer(decision, time.monotonic())
 
-    def _complete(self, batch: Batch, verdicts: list[Verdict]) -> None:
+    def _complete(self, batch: Batch, others: dict[QueuedWrite, Verdict]) -> None:
+        """Answer the decisions of a committed batch. `others` has the verdicts of those that it did not write."""
+        answered, count, statistics = batch.decisions, len(batch.decisions), self._statistics
         if self._batch_written is not None:
-            self._batch_written(len(verdicts), self._took_s)
-        self._statistics.batches += 1
-        self._statistics.decisions += len(verdicts)
-        self._statistics.largest_batch = max(self._statistics.largest_batch, len(verdicts))
-        results: list[tuple[asyncio.Future[Any], object]] = []
-        for decision, verdict in zip(batch.decisions, verdicts, strict=True):
-            if isinstance(verdict, LockedElsewhere):
+            self._batch_written(count, self._took_s)
+        statistics.batches += 1
+        statistics.decisions += count
+        statistics.largest_batch = max(statistics.largest_batch, count)
+        self._last.stored(batch.written, batch.name)
+        if others:
+            locked = {decision for decision, verdict in others.items() if verdict is Verdict.LOCKED_ELSEWHERE}
+            for decision in filter(locked.__contains__, answered):
                 self._defer(decision, "the saga's row is locked")
-            else:
-                self._decisions.answered(decision)
-                if isinstance(verdict, Applied) and verdict.by_this:
-                    self._last.stored(decision.content)
-                results.append((decision.future, verdict))
+            answered = [decision for decision in answered if decision not in locked]
+        self._decisions.answered(answered)
         if self._decisions.taken_large_bytes >= RECONNECT_BYTES:
             self._release_copies(batch)
-        self._deliver(results)
+        self._deliver([(decision.future, others.get(decision, WRITTEN)) for decision in answered])
 
     def _release_copies(self, batch: Batch) -> None:
         """Free the copies of large payloads before their drivers make more, to send them."""
         self._decisions.taken_large_bytes = 0
         self._connection.drop()
         for decision in batch.decisions:
-            decision.rows = None
+            decision.rows = ()
 
     def _run_task(self, task: _Task) -> None:
         while True:
@@ -457,7 +452,7 @@ class Writer:
 
     def _guarded(self, connection: Connection, task: _Task) -> object:
         if task.needs_fence:
-            Transaction(connection, self._statements, self._node).require_unfenced()
+            self._statements.require_unfenced(connection)
         return task.run(connection)
 
     def _transact(
@@ -472,7 +467,7 @@ class Writer:
 
         def work_and_collect(connection: Connection) -> T:
             result = work(connection)
-            self._collect(0.0)  # The commit confirms every read that has begun by now.
+            self._collect()  # The commit confirms every read that has begun by now.
             return result
 
         began_s = self._sent_time_s = time.monotonic()
@@ -501,7 +496,7 @@ class Writer:
         self._statistics.sent_again += 1
         self._stopping.wait(self._pause_s)
         self._pause_s = min(self._pause_s * 2, _LONGEST_PAUSE_S)
-        self._collect(0.0)
+        self._collect()
         self._fail(self._decisions.remove(self._is_expired), error)
         self._tasks = deque(self._drop_expired(self._tasks, error))
         self._reads = self._drop_expired(self._reads, error)
