@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
+    from pathlib import Path
 
     from sqlalchemy import Column, Connection, Engine, Insert, Select, Table
     from sqlalchemy.engine import Dialect
@@ -123,6 +124,8 @@ class SqlDialect(Protocol):
     """Whether writing fewer columns is cheaper. Otherwise one statement writes all rows in full."""
     upgrades_on_open: bool
     """Whether opening an older ledger upgrades it. Otherwise an operator runs `amends migrate`."""
+    schema_script: Path | None
+    """The statements that create in an empty database what all migrations would. None: the migrations run."""
 
     def interrupter(self, connection: Connection) -> Callable[[], None]:
         """Return a thread-safe function that breaks the connection, so that a blocked call raises."""

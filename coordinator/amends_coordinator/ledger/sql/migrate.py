@@ -5,6 +5,8 @@ the same database may own. Such a ledger is therefore recognised by its columns,
 
 Migrations follow expand/contract. An expanding one only adds, so older nodes keep running and may restart. A
 contracting one must raise `amends_compatibility.oldest_revision` to the oldest revision whose nodes still work.
+
+Alembic is slow to import, so only a migration loads it. A new SQLite ledger runs `SqlDialect.schema_script` instead.
 """
 
 from __future__ import annotations
@@ -13,11 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from alembic import command
-from alembic.config import Config
-from alembic.runtime.migration import MigrationContext
-from alembic.script import ScriptDirectory
-from sqlalchemy import inspect, select, update
+from sqlalchemy import column, inspect, select, table, update
 from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.ledger.sql.connection import DataRefusedError, LockWaitError, WriteConnection, startup_error
@@ -26,6 +24,7 @@ from amends_coordinator.ledger.sql.schema import REVISION, VERSION_TABLE, compat
 from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
+    from alembic.config import Config
     from sqlalchemy import Connection
 
     from amends_coordinator.core.model.ids import Instant
@@ -49,6 +48,8 @@ def upgrade_database(dialect: SqlDialect) -> None:
 
 
 def configuration() -> Config:
+    from alembic.config import Config
+
     config = Config()
     config.set_main_option("script_location", str(Path(__file__).parent / "migrations").replace("%", "%%"))
     config.set_main_option("path_separator", "os")
@@ -110,26 +111,26 @@ def _upgrade(dialect: SqlDialect) -> None:
 
 def _migrate(connection: Connection, dialect: SqlDialect) -> None:
     dialect.prepare_database(connection, create=True)
-    config = configuration()
-    config.attributes["connection"] = connection
     found = _revision(connection, dialect)
     if found is not None and found >= REVISION:
         return
-    if found is None:
-        tables = set(inspect(connection).get_table_names())
-        if legacy := _legacy_revision(connection):
-            found = legacy
-            command.stamp(config, legacy)
-            # If there are other tables, an application with the same revision number may rely on the row.
-            is_dedicated = tables - set(metadata.tables) == {_SHARED_VERSION_TABLE}
-            if is_dedicated and _versions(connection, _SHARED_VERSION_TABLE) == (legacy,):
-                connection.exec_driver_sql(f"DROP TABLE {_SHARED_VERSION_TABLE}")
-        elif taken := tables & set(metadata.tables):
-            raise LedgerSchemaError(
-                f"the database at {dialect.place} already has tables named {', '.join(sorted(taken))}: "
-                "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
-            )
-    command.upgrade(config, "head")
+    tables = set(inspect(connection).get_table_names())
+    legacy = None if found else _legacy_revision(connection)
+    found = found or legacy
+    if found is None and (taken := tables & set(metadata.tables)):
+        raise LedgerSchemaError(
+            f"the database at {dialect.place} already has tables named {', '.join(sorted(taken))}: "
+            "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
+        )
+    if not tables and dialect.schema_script is not None:
+        for statement in filter(None, dialect.schema_script.read_text("utf-8").split(";\n")):
+            connection.exec_driver_sql(statement)
+    else:
+        _run_migrations(connection, legacy)
+    # If there are other tables, an application with the same revision number may rely on the row.
+    is_dedicated = tables - set(metadata.tables) == {_SHARED_VERSION_TABLE}
+    if legacy and is_dedicated and _versions(connection, _SHARED_VERSION_TABLE) == (legacy,):
+        connection.exec_driver_sql(f"DROP TABLE {_SHARED_VERSION_TABLE}")
     if found is None:
         connection.execute(update(compatibility).values(ledger_name=None))
     elif found <= _FIRST_RELEASE_REVISION:
@@ -137,13 +138,29 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
     fence_incompatible(connection, dialect)
 
 
-def _versions(connection: Connection, table: str) -> tuple[str, ...]:
-    return MigrationContext.configure(connection, opts={"version_table": table}).get_current_heads()
+def _run_migrations(connection: Connection, legacy: str | None) -> None:
+    """Upgrade to the newest revision. `legacy` is the revision of a ledger that has no `amends_version` yet."""
+    from alembic import command
+
+    config = configuration()
+    config.attributes["connection"] = connection
+    if legacy:
+        command.stamp(config, legacy)
+    command.upgrade(config, "head")
+
+
+def _versions(connection: Connection, name: str) -> tuple[str, ...]:
+    """Return the revisions in one of Alembic's version tables."""
+    if not inspect(connection).has_table(name):
+        return ()
+    return tuple(connection.scalars(select(table(name, column("version_num")))))
 
 
 def _revision(connection: Connection, dialect: SqlDialect) -> str | None:
     found = ", ".join(_versions(connection, VERSION_TABLE))
     if found not in ("", REVISION) and not (dialect.shared and _is_expansion(connection, found)):
+        from alembic.script import ScriptDirectory
+
         scripts = ScriptDirectory.from_config(configuration()).walk_revisions()
         if all(script.revision != found for script in scripts):
             raise LedgerSchemaError(
@@ -163,7 +180,7 @@ def _is_expansion(connection: Connection, revision: str) -> bool:
 def _legacy_revision(connection: Connection) -> str | None:
     inspector = inspect(connection)
     tables = filter(inspector.has_table, ("saga", "intent"))
-    columns = {column["name"] for table in tables for column in inspector.get_columns(table)}
+    columns = {each["name"] for name in tables for each in inspector.get_columns(name)}
     if "input_hash_recipe" not in columns:
         return None
     if "purged" not in columns:

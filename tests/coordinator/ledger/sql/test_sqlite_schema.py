@@ -24,6 +24,7 @@ from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
 from tests.support.ledger.databases import make_file, open_file, query
 from tests.support.ledger.sagas import NODE, plan_of
+from tools.draw_sqlite_schema import dump, statements
 
 
 def shape(path: Path) -> list[tuple[object, ...]]:
@@ -45,6 +46,15 @@ def test_migrations_match_metadata(tmp_path: Path) -> None:
     schema.metadata.create_all(engine)
     engine.dispose()
     assert shape(tmp_path / "migrated.sqlite3") == shape(tmp_path / "made.sqlite3")
+
+
+def test_new_ledger_equals_a_migrated_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tables, the order of their columns, the indexes and the rows are the same."""
+    upgrade(f"sqlite:///{tmp_path / 'new'}")
+    monkeypatch.setattr(SqliteDialect, "schema_script", None)
+    upgrade(f"sqlite:///{tmp_path / 'migrated'}")
+    with closing(sqlite3.connect(tmp_path / "new")) as new, closing(sqlite3.connect(tmp_path / "migrated")) as migrated:
+        assert statements(dump(new)) == statements(dump(migrated)), "run tools/draw_sqlite_schema.py"
 
 
 def test_offline_postgresql_migrations_match_metadata() -> None:

@@ -44,6 +44,7 @@ from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from pathlib import Path
 
     from sqlalchemy import Connection, Engine, Insert, Table
     from sqlalchemy.engine import URL, Dialect
@@ -137,6 +138,7 @@ class PostgresqlDialect:
         False  # An update rewrites the row and all its indexes, and each statement is a round trip.
     )
     upgrades_on_open = False
+    schema_script: Path | None = None
 
     def __init__(
         self, url: URL, *, schema: str = "", lease_s: float = 10.0, application: Application | None = None

@@ -73,6 +73,7 @@ class SqliteDialect:
     response_timeout_s = float("inf")  # There is no network, and lock waits time out.
     prefers_partial_updates = True  # SQLite updates only the indexes of the columns that a statement writes.
     upgrades_on_open = True  # The coordinator creates the file, so its users never have to run `amends migrate`.
+    schema_script: Path | None = Path(__file__).with_name("schema.sql")
 
     def __init__(
         self, url: URL, *, busy_timeout_ms: int = 2_000, connect_arguments: Mapping[str, object] | None = None
