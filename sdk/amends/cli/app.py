@@ -9,27 +9,14 @@ from typing import Annotated
 
 import typer
 
-from amends import __version__
 from amends._shared.inputs import clean
-from amends.cli.commands.check import check
-from amends.cli.commands.cluster import node_commands
-from amends.cli.commands.console import console
-from amends.cli.commands.deadletter import deadletter_commands
-from amends.cli.commands.definition import definition_commands
-from amends.cli.commands.export import export
-from amends.cli.commands.generate import generate
-from amends.cli.commands.hold import hold_commands
-from amends.cli.commands.key import key_commands
-from amends.cli.commands.node import dev, migrate, serve
-from amends.cli.commands.participant import participant_commands
-from amends.cli.commands.saga import saga_commands
-from amends.cli.commands.token import token_commands, whoami
-from amends.cli.connection import credential_options
-from amends.cli.errors import PlainErrors
+from amends.cli.commands.version import version
+from amends.cli.global_options import credential_options
+from amends.cli.lazy_commands import LazyCommands
 
 app = typer.Typer(
     name="amends",
-    cls=PlainErrors,
+    cls=LazyCommands,
     help="Run a saga coordinator, check definitions, and start, inspect and repair sagas.",
     no_args_is_help=True,
     add_completion=False,
@@ -37,27 +24,11 @@ app = typer.Typer(
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
 )
-app.command()(dev)
-app.command()(serve)
-app.command()(console)
-app.command()(migrate)
-app.command(short_help="Generate Python modules and stubs from your protos.")(generate)
-app.command(short_help="Write the .proto files of function steps.")(export)
-app.command(short_help="Validate saga definitions and explain each step.")(check)
-app.add_typer(saga_commands, name="saga")
-app.add_typer(definition_commands, name="definition")
-app.add_typer(participant_commands, name="participant")
-app.add_typer(node_commands, name="node")
-app.add_typer(deadletter_commands, name="deadletter")
-app.add_typer(hold_commands, name="hold")
-app.add_typer(key_commands, name="key")
-app.add_typer(token_commands, name="token")
-app.command()(whoami)
 
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        typer.echo(f"amends {__version__}")
+        version()
         raise typer.Exit
 
 
@@ -84,12 +55,6 @@ def options(
     paths = {name: file and clean(file) for name, file in files.items()}
     previous = credential_options.set({**paths, "tls": tls, "reveal": reveal})
     context.call_on_close(lambda: credential_options.reset(previous))
-
-
-@app.command()
-def version() -> None:
-    """Print the version of amends."""
-    typer.echo(f"amends {__version__}")
 
 
 def run() -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from typing import Annotated
 
 import grpc
@@ -19,6 +18,7 @@ from amends._operator.connection import CALL_TIMEOUT_S, RETRIED_REASONS, Connect
 from amends._operator.errors import CommandError
 from amends._shared.formats import cut
 from amends._shared.inputs import clean
+from amends.cli.global_options import credential_options
 from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidAddressError, NotYetError
 
 DEFAULT_COORDINATOR = "localhost:7070"
@@ -52,8 +52,6 @@ Coordinator = Annotated[
         help="Address of the coordinator, a comma-separated list, or a ledger's URL.",
     ),
 ]
-credential_options: ContextVar[dict[str, object]] = ContextVar("credential_options")
-"""The global options of the running command, as overrides for `Credentials.from_env`."""
 
 SET_ADDRESS = "Set the address with --coordinator or AMENDS_COORDINATOR."
 USE_LEDGER = "For an embedded or stopped coordinator, give its ledger's URL, such as sqlite:///sagas.db."

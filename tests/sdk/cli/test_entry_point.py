@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from amends.cli.app import app
+from amends.cli.lazy_commands import COMMANDS
 
 WITHOUT = """\
 import sys
@@ -20,12 +22,12 @@ sys.exit(main())
 LOADED = """\
 import sys
 from amends.cli import main
-early = {"typer", "rich", "amends_coordinator"} & set(sys.modules)
-sys.argv = ["amends", "version"]
+sys.argv = {argv!r}
 assert main() == 0
-unasked = {"amends_coordinator", "sqlalchemy", "pydantic_settings"} & set(sys.modules)
-sys.exit(f"{early} {unasked}" if early or unasked else 0)
+print(*sys.modules, file=sys.stderr)
 """
+NEVER_UNASKED = {"alembic", "cryptography", "jinja2", "jwt", "opentelemetry.sdk", "psycopg", "starlette", "uvicorn"}
+COORDINATOR = {"amends_coordinator", "pydantic_settings", "sqlalchemy"}
 
 
 def python(program: str) -> subprocess.CompletedProcess[str]:
@@ -40,11 +42,31 @@ def test_without_the_cli_extra(module: str) -> None:
     assert done.stderr == 'The amends command needs the cli extra. In a checkout, run: pip install ".[cli]"\n'
 
 
+@pytest.mark.parametrize(
+    ("arguments", "unused"),
+    [
+        ("--help", {*COORDINATOR, "asyncio", "grpc", "rich", "amends.cli.commands.saga"}),
+        ("version", {*COORDINATOR, "asyncio", "grpc", "rich", "amends.cli.commands.saga"}),
+        ("saga --help", {*COORDINATOR, "amends.cli.commands.check", "amends.participant"}),
+        ("migrate --ledger-url sqlite:///{folder}/new.db", {"amends.cli.commands.saga"}),
+    ],
+)
 @pytest.mark.slow
-def test_imports_are_lazy() -> None:
-    done = python(LOADED)
+def test_a_command_imports_only_what_it_uses(tmp_path: Path, arguments: str, unused: set[str]) -> None:
+    done = python(LOADED.format(argv=["amends", *(each.format(folder=tmp_path) for each in arguments.split())]))
     assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("amends ")
+    assert set(done.stderr.split()) & (NEVER_UNASKED | unused) == set()
+
+
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - {"check", "export", "generate"}))
+def test_summary_is_the_first_sentence_of_the_commands_help(runner: CliRunner, name: str) -> None:
+    assert f"\n  {COMMANDS[name].summary}" in runner.invoke(app, [name, "--help"]).stdout
+
+
+def test_unknown_command_is_a_usage_error(runner: CliRunner) -> None:
+    done = runner.invoke(app, ["sagas"])
+    assert done.exit_code == 2
+    assert "No such command 'sagas'" in done.stderr
 
 
 @pytest.mark.parametrize("group", [[], ["saga"], ["definition"], ["participant"], ["deadletter"]])

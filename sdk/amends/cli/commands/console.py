@@ -21,10 +21,10 @@ from amends.cli.connection import (
     DEFAULT_COORDINATOR,
     SET_ADDRESS,
     Coordinator,
-    credential_options,
     is_ledger_alone,
     is_ledger_url,
 )
+from amends.cli.global_options import credential_options
 from amends.cli.options import TRACE_URL, TraceUrl, trimmed
 from amends.errors import CredentialsError, EmbeddedError, InvalidAddressError
 

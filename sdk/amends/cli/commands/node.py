@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from amends._console.config import DEFAULT_PORT
 from amends._operator.errors import CommandError
 from amends.cli.commands.console import has_console_extra, serve_dev_console
 from amends.cli.render.events import EventPrinter
+from amends.cli.signals import default_sigint
 
 DEV_LEDGER = ".amends-dev.db"
 
@@ -47,7 +47,7 @@ def serve(
 
     All settings can be given as AMENDS_* environment variables. Options override them.
     """
-    with _default_sigint():
+    with default_sigint():
         with coordinator_extra():
             from amends_coordinator import bootstrap
         code = bootstrap.main(
@@ -85,7 +85,7 @@ def dev(
     """
     if keep and ledger_url:
         raise CommandError("Give either --keep or --ledger-url, not both.")
-    with _default_sigint():
+    with default_sigint():
         with coordinator_extra():
             from amends_coordinator import bootstrap
         with dev_ledger(keep=keep, url=ledger_url) as ledger:
@@ -131,16 +131,6 @@ def dev_ledger(*, keep: bool, url: str) -> Generator[DevLedger]:
             # Participants remember keys per ledger name, and the next run may reuse saga ids.
             name = f"dev-{uuid4().hex[:12]}"
             yield DevLedger(f"sqlite:///{folder}/ledger.db", "temporary ledger (--keep saves it)", name)
-
-
-@contextmanager
-def _default_sigint() -> Generator[None]:
-    """Let Ctrl-C kill the process until the coordinator handles it. An import could swallow `KeyboardInterrupt`."""
-    previous = signal.signal(signal.SIGINT, signal.SIG_DFL)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, previous)
 
 
 @contextmanager

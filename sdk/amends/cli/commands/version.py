@@ -1,0 +1,12 @@
+"""`amends version`."""
+
+from __future__ import annotations
+
+import typer
+
+from amends import __version__
+
+
+def version() -> None:
+    """Print the version of amends."""
+    typer.echo(f"amends {__version__}")

@@ -1,0 +1,76 @@
+"""The top-level commands. Each is imported when it is used, because together they load most of the SDK."""
+
+from __future__ import annotations
+
+from collections import UserDict
+from importlib import import_module
+from typing import Any, NamedTuple
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from amends.cli.errors import PlainErrors
+from amends.cli.signals import default_sigint
+
+
+class Command(NamedTuple):
+    """A function or a `typer.Typer` in a module of `amends.cli.commands`, with its line in `amends --help`."""
+
+    module: str
+    attribute: str
+    summary: str
+
+
+COMMANDS = {
+    "dev": Command("node", "dev", "Run a development coordinator that prints saga events."),
+    "serve": Command("node", "serve", "Run a coordinator until Ctrl-C or SIGTERM."),
+    "console": Command("console", "console", "Serve the web console until Ctrl-C or SIGTERM."),
+    "migrate": Command("node", "migrate", "Upgrade the ledger's schema to this release."),
+    "generate": Command("generate", "generate", "Generate Python modules and stubs from your protos."),
+    "export": Command("export", "export", "Write the .proto files of function steps."),
+    "check": Command("check", "check", "Validate saga definitions and explain each step."),
+    "whoami": Command("token", "whoami", "Show the name and roles that your credentials have."),
+    "version": Command("version", "version", "Print the version of amends."),
+    "saga": Command("saga", "saga_commands", "Start, inspect and control sagas."),
+    "definition": Command("definition", "definition_commands", "Register and inspect saga definitions."),
+    "participant": Command("participant", "participant_commands", "List participants, and add or remove static ones."),
+    "node": Command("cluster", "node_commands", "Inspect the coordinator nodes of a ledger."),
+    "deadletter": Command("deadletter", "deadletter_commands", "List, retry and resolve dead letters."),
+    "hold": Command("hold", "hold_commands", "Pause and resume calls to participants."),
+    "key": Command("key", "key_commands", "Manage the keys that encrypt payloads in the ledger."),
+    "token": Command("token", "token_commands", "Create bearer tokens."),
+}
+
+
+# Some typer releases vendor click, so its command, context and formatter classes have no stable import.
+class LazyCommands(PlainErrors):
+    """The root group. It lists `COMMANDS` without importing them."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.commands = _LoadedOnLookup(COMMANDS)
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        return list(self.commands)
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        summaries = [TyperCommand(name, help=command.summary) for name, command in COMMANDS.items()]
+        TyperGroup(commands=summaries).format_commands(ctx, formatter)
+
+
+class _LoadedOnLookup(UserDict[str, Any]):
+    def __getitem__(self, name: str) -> Any:
+        if isinstance(command := self.data[name], Command):
+            self.data[name] = _load(name, command)
+        return self.data[name]
+
+
+def _load(name: str, command: Command) -> object:
+    with default_sigint():
+        found = getattr(import_module(f"amends.cli.commands.{command.module}"), command.attribute)
+    parent = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
+    if isinstance(found, typer.Typer):
+        parent.add_typer(found, name=name)
+    else:
+        parent.command(name, short_help=command.summary)(found)
+    return typer.main.get_group(parent).commands[name]
