@@ -17,6 +17,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql import handover
 from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
+from amends_coordinator.ledger.sql.postgresql import pipeline
 from amends_coordinator.ledger.sql.read import list_statements, reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
@@ -55,6 +56,26 @@ async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
     assert preparations <= 1
     assert messages.count(b"ReadyForQuery") - preparations == 2 * batches
     assert 1 <= batches <= 4  # decisions reach the writer in groups of 32
+
+
+async def test_a_quiet_node_keeps_its_plans_for_longer(postgres_ledger, monkeypatch):
+    monkeypatch.setattr(postgresql, "REPLAN_INTERVAL_S", 0)
+    monkeypatch.setattr(postgresql, "REPLAN_WRITE_COUNT", 3)
+    monkeypatch.setattr(postgresql, "QUIET_REPLAN_INTERVAL_S", 3_600)
+    discarded, execute = [], pipeline.execute
+
+    def watched(connection, statements, prepared):
+        discarded.append(pipeline.Statement("DISCARD PLANS") in statements)
+        return execute(connection, statements, prepared)
+
+    monkeypatch.setattr(pipeline, "execute", watched)
+    ledger, _ = await open_server(postgres_ledger)
+    for number in range(5):
+        await ledger.start(new(saga(f"order-{number}")))
+    monkeypatch.setattr(postgresql, "QUIET_REPLAN_INTERVAL_S", 0)
+    await ledger.start(new(saga("late")))
+    await ledger.close()
+    assert discarded == [True, False, False, True, False, True]
 
 
 @pytest.mark.slow

@@ -65,6 +65,9 @@ RESPONSE_SLACK_S = 1.0
 REPLAN_INTERVAL_S = 1.0
 """Cached plans, including those of foreign keys, are discarded this often. Any index suits a nearly empty table."""
 
+REPLAN_WRITE_COUNT, QUIET_REPLAN_INTERVAL_S = 100, 30.0
+"""A node that has written fewer decisions keeps its plans for longer. Planning a batch costs more than running it."""
+
 SLOW_HOST_GRACE_S = 1.0
 """How long a new connection waits for the rest of a host list, once one host has answered as a primary."""
 
@@ -154,7 +157,8 @@ class PostgresqlDialect:
         self.login = ""
         self._lease_s = lease_s
         self._set_local = ""
-        self._replan_s = 0.0
+        self._planned_time_s = float("-inf")
+        self._writes_since_planning = 0
         self.place = without_credentials(url) + (f" (schema {schema})" if schema else "")
         self.response_timeout_s = lease_s + RESPONSE_SLACK_S
 
@@ -229,8 +233,9 @@ class PostgresqlDialect:
             self.begin_write(connection)
             return ()
         statements = [_BEGIN_WRITE, self._batch_settings, batch]
-        if time.monotonic() >= self._replan_s:
-            self._replan_s = time.monotonic() + REPLAN_INTERVAL_S
+        is_quiet = self._writes_since_planning < REPLAN_WRITE_COUNT
+        if time.monotonic() - self._planned_time_s >= (QUIET_REPLAN_INTERVAL_S if is_quiet else REPLAN_INTERVAL_S):
+            self._planned_time_s, self._writes_since_planning = time.monotonic(), 0
             statements.insert(1, pipeline.Statement("DISCARD PLANS"))
         try:
             results = pipeline.execute(_driver(connection).pgconn, statements, info.get("prepared"))
@@ -245,7 +250,9 @@ class PostgresqlDialect:
         info["server"] = Server((state.get_value(0, 0) or b"").decode(), state.get_value(0, 1) == b"t")
         if state.get_value(0, 2) == b"t":
             _require_primary(connection)
-        return _decode_ids(written.get_value(0, 0) or b"[]")
+        ids = _decode_ids(written.get_value(0, 0) or b"[]")
+        self._writes_since_planning += len(ids)
+        return ids
 
     def begin_read(self, connection: Connection) -> None:
         self._begin(connection, "REPEATABLE READ READ ONLY")
