@@ -73,7 +73,7 @@ class Coordinator:
         security: Security | None = None,
         embedding: Embedding | None = None,
     ) -> None:
-        ids, clock = SystemIds(), LedgerClock(SystemClock())
+        ids, clock = SystemIds(), LedgerClock(SystemClock()) if ledger.shared else SystemClock()
         # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
         self._security = security = security or Security(settings)
