@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import logging
 from contextlib import contextmanager
+from functools import cached_property, partialmethod
 from typing import TYPE_CHECKING, Any
-
-import structlog
 
 if TYPE_CHECKING:
     from collections.abc import Generator
-
-    from structlog.typing import EventDict
 
 _embedded: list[None] = []  # one item for each coordinator that runs inside an application
 
@@ -27,25 +24,45 @@ def standard_logging() -> Generator[None]:
 
 
 def get_logger(name: str) -> Any:
-    """Return a structlog logger that follows `standard_logging`."""
+    """Return a logger with structlog's logging methods that follows `standard_logging`."""
     return _Logger(name)
 
 
 class _Logger:
     def __init__(self, name: str) -> None:
-        self._configured = structlog.get_logger(name)
+        self._name = name
 
     def __getattr__(self, method: str) -> object:
         return getattr(_STANDARD if _embedded else self._configured, method)
 
+    @cached_property
+    def _configured(self) -> object:
+        import structlog  # slow to import, and an embedded coordinator does not use it
 
-def _render(_logger: object, _level: str, fields: EventDict) -> tuple[tuple[str], dict[str, object]]:
-    """Return the arguments of a standard logger's method. `repr` keeps a participant's text on one line."""
-    event, error = fields.pop("event"), fields.pop("exc_info", None)
-    message = " ".join([event, *(f"{name}={value!r}" for name, value in fields.items())])
-    return (message,), {"exc_info": error}
+        return structlog.get_logger(self._name)
 
 
-_STANDARD = structlog.stdlib.BoundLogger(
-    logging.getLogger("amends.coordinator"), processors=[structlog.stdlib.filter_by_level, _render], context={}
-)
+class _StandardLogger:
+    """structlog's logging methods, on a standard logger."""
+
+    def __init__(self, logger: logging.Logger) -> None:
+        self._logger = logger
+
+    def is_enabled_for(self, level: int) -> bool:
+        return self._logger.isEnabledFor(level)
+
+    def log(self, level: int, event: str, /, *, exc_info: BaseException | bool | None = None, **fields: object) -> None:
+        """`repr` keeps a participant's text on one line."""
+        if self._logger.isEnabledFor(level):
+            message = " ".join([event, *(f"{name}={value!r}" for name, value in fields.items())])
+            self._logger.log(level, message, exc_info=exc_info)
+
+    debug = partialmethod(log, logging.DEBUG)
+    info = partialmethod(log, logging.INFO)
+    warning = partialmethod(log, logging.WARNING)
+    error = partialmethod(log, logging.ERROR)
+    exception = partialmethod(log, logging.ERROR, exc_info=True)
+    critical = partialmethod(log, logging.CRITICAL)
+
+
+_STANDARD = _StandardLogger(logging.getLogger("amends.coordinator"))

@@ -21,6 +21,7 @@ from sqlalchemy import (
     String,
     Table,
     Text,
+    event,
     false,
     select,
     text,
@@ -78,7 +79,14 @@ def _added_instant(name: str, comment: str) -> Column[Any]:
 
 def _index_where(name: str, where: str, *columns: str) -> Index:
     """Build a partial index. A query must repeat `where` verbatim to use it."""
-    return Index(name, *columns, sqlite_where=text(where), postgresql_where=text(where))
+    index = Index(name, *columns, sqlite_where=text(where))
+
+    # As an argument, `postgresql_where` would import SQLAlchemy's PostgreSQL dialect for every SQLite ledger.
+    def add_postgresql_where(*_: object, **__: object) -> None:
+        index.dialect_kwargs["postgresql_where"] = text(where)
+
+    event.listen(index, "before_create", add_postgresql_where)
+    return index
 
 
 def _flag(name: str, comment: str) -> Column[Any]:

@@ -137,7 +137,8 @@ def dev_ledger(*, keep: bool, url: str) -> Generator[DevLedger]:
 def coordinator_extra() -> Generator[None]:
     """Report a missing dependency of the coordinator as a `CommandError`."""
     try:
-        import_module("sqlalchemy")  # the coordinator would import it only later, when it opens the ledger
+        for module in ("sqlalchemy", "structlog"):  # the coordinator would import them only later
+            import_module(module)
         yield
     except ModuleNotFoundError as error:
         missing = (error.name or "").split(".")[0]
