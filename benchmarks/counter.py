@@ -89,6 +89,13 @@ class ProcessCounter:
             self._sqlite_statements += isinstance(function.__self__, sqlite3.Cursor | sqlite3.Connection)
 
 
+def keep_call_streams_open() -> None:
+    """Lengthen the streams' timers. Counting slows a process so much that steady traffic would look like silence."""
+    from amends_coordinator.calls import call_stream
+
+    call_stream.SILENCE_S = call_stream.BUSY_S = call_stream.MAX_AGE_S = 600
+
+
 def main() -> None:
     file = Path(sys.argv[1]) / f"{os.getpid()}.json"
     counter = ProcessCounter()
@@ -103,6 +110,8 @@ def main() -> None:
 
     signal.signal(signal.SIGUSR1, write)
     del sys.argv[:2]
+    if sys.argv[0] == "amends_coordinator":
+        keep_call_streams_open()
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
