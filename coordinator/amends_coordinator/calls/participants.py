@@ -18,7 +18,7 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.definitions.errors import listing
-from amends_coordinator.ports.participants import FULL
+from amends_coordinator.ports.participants import FULL, service_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -81,7 +81,7 @@ class GrpcParticipants:
     async def call(self, request: CallRequest) -> AttemptResult:
         """See `ports.participants.Participants.call`."""
         if not request.participant:
-            return self._no_participant(_service(request))
+            return self._no_participant(service_of(request.method))
         if not (routes := self._routes.of(request)):
             return _not_served(request)
         self._may_queue.add(request.key)
@@ -208,7 +208,7 @@ class GrpcParticipants:
             return _not_sent(error)
         where = ", ".join(instance.address for instance in instances)
         cause = await self._channels.tls_error(instances) or "is the process running?"
-        return _not_sent(f"no connection to {where} for {_service(request)}; {cause}")
+        return _not_sent(f"no connection to {where} for {service_of(request.method)}; {cause}")
 
     def _take_slot(self, routes: Sequence[Route], method: str) -> Slot | None:
         """Take a slot at the first ready instance with free capacity, if any."""
@@ -252,18 +252,13 @@ class _ServiceRemovedError(Exception):
     """A participant stopped serving a service while a call waited for a slot at it."""
 
 
-def _service(request: CallRequest) -> str:
-    return request.method.partition("/")[0]
-
-
 def _not_sent(message: str, *, reason: str = "") -> AttemptResult:
     return AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=reason)
 
 
 def _not_served(request: CallRequest) -> AttemptResult:
-    return _not_sent(
-        f"participant {request.participant} doesn't serve {_service(request)}; start it (see `amends participant list`)"
-    )
+    problem = f"participant {request.participant} doesn't serve {service_of(request.method)}"
+    return _not_sent(f"{problem}; start it (see `amends participant list`)")
 
 
 def _postponed(request: CallRequest, queued_us: int) -> CallRequest:

@@ -77,6 +77,11 @@ class CallRequest(NamedTuple):
         return max(0, left_us if self.saga_deadline_time is None else min(left_us, self.saga_deadline_time - now))
 
 
+def service_of(method: str) -> str:
+    """Return the service name of "package.Service/Method"."""
+    return method.partition("/")[0]
+
+
 def capable_instances(instances: Sequence[InstanceRow], code_versions: frozenset[str] | None) -> Sequence[InstanceRow]:
     """Keep the instances at whose address only these versions run. A load balancer may pick any instance there."""
     if code_versions is None:

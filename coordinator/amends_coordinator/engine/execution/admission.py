@@ -13,9 +13,9 @@ from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import max_queue_wait_us
 from amends_coordinator.engine.execution.quotas import OTHER_CODE, quota_name
-from amends_coordinator.engine.execution.requests import call_request, service_of
+from amends_coordinator.engine.execution.requests import call_request
 from amends_coordinator.engine.memory.responses import Route
-from amends_coordinator.ports.participants import FULL
+from amends_coordinator.ports.participants import FULL, service_of
 from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:

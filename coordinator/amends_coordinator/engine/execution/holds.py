@@ -19,8 +19,8 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
+from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -33,12 +33,11 @@ from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import waits_only_for_calls, waits_while_participant_replies
 from amends_coordinator.definitions.errors import PayloadError
-from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.engine.memory.pools import GROWTH_BEFORE_LEAVING
 from amends_coordinator.ports.ledger import ClaimQuota
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason, quota_queue
-from amends_coordinator.ports.participants import FULL
+from amends_coordinator.ports.participants import FULL, service_of
 from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
