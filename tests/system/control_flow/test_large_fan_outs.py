@@ -6,6 +6,7 @@ import pytest
 
 from amends import Committed, Saga
 from amends.testing import Rehearsal, run
+from amends_coordinator.core.model.layered_map import MAX_FLAT
 from amends_coordinator.definitions.bindings import flow
 from tests.support.work import counting_lines
 from tests.system.control_flow.workshop import Job, Order, echo, log, rehearsed, states, work, workshop
@@ -85,10 +86,11 @@ def test_work_per_item_is_flat_when_no_request_can_be_built():
 
 @pytest.mark.slow
 def test_work_per_item_is_flat_over_the_responses_of_a_fan_out():
+    """Both sizes are above `MAX_FLAT`, below which rows cost less. One more line per pair of items adds 3%."""
     saga = Saga("s", input=Order)
     first = saga.for_each("first", saga.input.jobs, work, concurrency=1)
     saga.for_each("second", first.responses, work, concurrency=1)
-    assert work_per_item(saga, 50)[0] < work_per_item(saga, 10)[0]
+    assert work_per_item(saga, 160)[0] < 1.02 * work_per_item(saga, MAX_FLAT + 8)[0]
 
 
 @pytest.mark.parametrize("refused", [None, 70])
