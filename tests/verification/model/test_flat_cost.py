@@ -128,7 +128,7 @@ def parent(size, concurrency=4, *, aborts=False, needs_operator=False):
         return result_of(found, call.child_id) if call.is_child else REFUSED
 
     items = child(undone_by_child(step("f"))).fanned_out(concurrency, lambda _: size)
-    run = Run(with_links(saga_of(items, step("last"), timeout_s=LONG_S), LINK), answer)
+    run = Run(with_links(saga_of(items, step("last"), timeout_s=LONG_S), replace(LINK, room=size)), answer)
     run.apply(Started(run.now()))
     if aborts:
         run.answer_calls().saga = replace(run.saga, abort_requested=True)
@@ -138,6 +138,7 @@ def parent(size, concurrency=4, *, aborts=False, needs_operator=False):
         report = ChildReport(*call.key, result_of(Child(COMMITTED), call.child_id))
         run.apply(ReportChildren(at=run.now(), reports=(report,)))
         run.apply(Woken(run.now()))
+    assert len(run.saga.intents) > size
     return run
 
 
