@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING
 import grpc.aio
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
+from msgspec import structs
 
 from amends._shared import headers
 from amends._shared.batching import StreamEndedError
-from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
+from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify, succeeded
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.core.text import clean_text
@@ -72,9 +73,8 @@ async def send(
         instances: short ids of the registered instances that may receive the call.
     """
     if request.barrier.row_instances:
-        request = request._replace(
-            barrier=request.barrier._replace(row_in_doubt=request.barrier.doubts_row_at(instances))
-        )
+        barrier = request.barrier._replace(row_in_doubt=request.barrier.doubts_row_at(instances))
+        request = structs.replace(request, barrier=barrier)
     metadata = _metadata(request, ledger_name, secret)
     started_s = asyncio.get_running_loop().time()
     try:
@@ -177,7 +177,7 @@ def _merged_headers(request: CallRequest, extra: Sequence[tuple[str, str]]) -> l
 def _as_action(replay: CallRequest) -> CallRequest:
     """To its participant a replay is another attempt of the action."""
     key, attempt = replay.action_key or replay.key, replay.barrier.replay_after + replay.attempt
-    return replay._replace(key=key, direction=Direction.ACTION, attempt=attempt, action_key=None)
+    return structs.replace(replay, key=key, direction=Direction.ACTION, attempt=attempt, action_key=None)
 
 
 def _target_headers(request: CallRequest) -> Iterator[tuple[str, str]]:
@@ -215,7 +215,7 @@ def _ok_answer(
     if not request.parses(response):
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
     if not (trailers or request.barrier.row_in_doubt):
-        return AttemptResult(outcome=SUCCEEDED, status_code="OK", response=response, instances=instances)
+        return succeeded(response, instances)
     abort_reason, by_key = None, _by_key(trailers)
     if (raw := by_key.get(headers.ABORT)) is not None:
         data = raw if isinstance(raw, bytes) else raw.encode()

@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from amends._shared import headers
 from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, SUCCEEDED, send
 from amends_coordinator.calls.call_stream import unary_call
@@ -264,8 +266,9 @@ def _not_served(request: CallRequest) -> AttemptResult:
 def _postponed(request: CallRequest, queued_us: int) -> CallRequest:
     """Add a call's time in the queue to the ages of its keys, and to its deadline up to the saga's."""
     deadline = Instant(request.deadline_time + queued_us)
+    deadline = min(deadline, request.saga_deadline_time or deadline)
     metadata = tuple(
         (name, str(int(value) + queued_us // 1_000) if name in (headers.KEY_AGE, headers.ACTION_KEY_AGE) else value)
         for name, value in request.metadata
     )
-    return request._replace(deadline_time=min(deadline, request.saga_deadline_time or deadline), metadata=metadata)
+    return structs.replace(request, deadline_time=deadline, metadata=metadata)

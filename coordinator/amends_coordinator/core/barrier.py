@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnrecorded
-from amends_coordinator.core.model.plan import REJECTED_CODES, PollPlan
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, IntentState, StepKind
 
 if TYPE_CHECKING:
@@ -30,15 +29,13 @@ if TYPE_CHECKING:
 
 NOT_RECORDED = "ACTION_NOT_RECORDED"
 
-_NEVER_SEALED = frozenset({StepKind.RETRIABLE, StepKind.READ_ONLY})
-
 
 def barrier_terms(step: StepPlan, intent: Intent, action: Intent, *, barrier_added: bool = False) -> BarrierTerms:
     """Return the terms of a call. `barrier_added`: the method declares a barrier that the definition did not know."""
     if intent.direction is ACTION:
-        return _action_terms(step)
+        return step.action_terms
     if intent.direction is Direction.LOOKUP:
-        return NO_TERMS if step.lookup is not None else _action_terms(step)._replace(replay_after=action.attempt)
+        return NO_TERMS if step.lookup is not None else step.action_terms._replace(replay_after=action.attempt)
     rejected_if = "" if action.state is IntentState.SUCCEEDED else step.action.rejected_if
     if not guards.is_known_to_have_happened(action):
         limits_repeats = step.at_most_once or step.action.idempotency_window_us or step.guarantee is Guarantee.NONE
@@ -72,11 +69,3 @@ def attempts_at(step: StepPlan, action: Intent, instances: tuple[str, ...]) -> t
         return action.attempts
     *earlier, last = action.attempts
     return (*earlier, replace(last, instances=instances))
-
-
-def _action_terms(step: StepPlan) -> BarrierTerms:
-    call = step.action
-    if step.kind in _NEVER_SEALED:  # a barrier must not replay a response that the coordinator retries
-        until = step.form.until if isinstance(step.form, PollPlan) else ""
-        return BarrierTerms(rejected_if=call.rejected_if, poll_until=until) if call.rejected_if or until else NO_TERMS
-    return NO_TERMS if call.rejected_codes == REJECTED_CODES else BarrierTerms(rejected_codes=call.rejected_codes)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.core.model.saga import idempotency_key
@@ -75,12 +77,12 @@ async def _send(
     names = context.directory.serving(definition.plan.built_by)
     if len(names) > 1:
         return AttemptResult(outcome=Outcome.NOT_SENT, message=f"one participant must serve it, not {listing(names)}")
-    call = call._replace(participant=next(iter(names), ""))
+    call = replace(call, participant=next(iter(names), ""))
     if hold := context.holds.covering("", call.participant):
         return AttemptResult(outcome=Outcome.NOT_SENT, message=f"{hold.key.queue.name}: {hold.reason}")
     if context.router is not None:
         # Like a lookup, and unlike an action, a builder may compute the default of an omitted field.
-        call, mismatch = context.router.route(call._replace(direction=Direction.LOOKUP), stored, definition)
+        call, mismatch = context.router.route(replace(call, direction=Direction.LOOKUP), stored, definition)
         if mismatch is not None:
             return mismatch
-    return await context.participants.call(call._replace(direction=ACTION))
+    return await context.participants.call(replace(call, direction=ACTION))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
+
+from msgspec import Struct
 
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, Metadata, SagaId, StepName
@@ -32,8 +34,8 @@ class DirectTransport(Protocol):
     ) -> Reply: ...
 
 
-class CallRequest(NamedTuple):
-    """One attempt of a call. It is a tuple because a frozen dataclass takes three times as long to create.
+class CallRequest(Struct, frozen=True):
+    """One attempt of a call.
 
     Attributes:
         method: "package.Service/Method".

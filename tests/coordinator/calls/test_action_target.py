@@ -6,6 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from msgspec import structs
 
 from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.core.model.answer import AttemptResult
@@ -71,7 +72,9 @@ async def test_compensation_prefers_the_instance_of_its_action() -> None:
             connect_gate_s=10,
         )
         request = compensation(participant="bank-a", action_participant="bank-a")
-        request = request._replace(barrier=BarrierTerms(row_instances=(await participants.call(request)).instances))
+        request = structs.replace(
+            request, barrier=BarrierTerms(row_instances=(await participants.call(request)).instances)
+        )
         rows[:] = [replace(row, instance_id="new", address=second)]
         assert (await participants.call(request)).row_withheld
         rows[:] = [replace(row, instance_id="new.checked", address=second)]

@@ -7,6 +7,7 @@ from functools import partial
 
 import grpc.aio
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.calls.attempt import send
 from amends_coordinator.calls.call_stream import unary_call
@@ -62,7 +63,7 @@ async def channel(handler):
 
 
 async def attempt(channel, request=b"abc", *, timeout_s=TIMEOUT_S, secret=(), **fields):
-    call = compensation()._replace(request=request, **fields)
+    call = replace(compensation(), request=request, **fields)
     return await send(
         partial(unary_call, channel), call, timeout_s=timeout_s, ledger_name="t", limit_bytes=1 << 20, secret=secret
     )

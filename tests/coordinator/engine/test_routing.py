@@ -51,7 +51,7 @@ async def route(sender, order, live, *, gone=(), receipt=None, is_upgraded=False
     resolved = resolve(code.saga.definition())
     definition = CompiledDefinition(resolved, Schema(resolved.descriptors), ledger_name="")
     given = {"step": "charge", "direction": direction, "method": f"{SERVICE}/{name}", "participant": "till"}
-    request = CallRequest(**dict.fromkeys(CallRequest._fields, ()) | given)
+    request = CallRequest(**dict.fromkeys(CallRequest.__struct_fields__, ()) | given)
     router = VersionRouter(registry, has_embedded_peers=False)
     request, answer = router.route(request, message.SerializeToString(), definition)
     instances = capable_instances(registry.instances(service=SERVICE, participant="till"), request.code_versions)
@@ -162,7 +162,7 @@ async def test_undoubted_versions_last_until_the_registry_changes():
     router, resolved = VersionRouter(registry, has_embedded_peers=False), resolve(code.module.saga.definition())
     definition = CompiledDefinition(resolved, Schema(resolved.descriptors), ledger_name="")
     given = {"step": "charge", "direction": Direction.ACTION, "method": f"{SERVICE}/Charge", "participant": "till"}
-    call, request = SimpleNamespace(**given), CallRequest(**dict.fromkeys(CallRequest._fields, ()) | given)
+    call, request = SimpleNamespace(**given), CallRequest(**dict.fromkeys(CallRequest.__struct_fields__, ()) | given)
 
     def routed_and_remembered():
         assert router.undoubted_versions(call, definition) is None

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.calls import call_stream
 from amends_coordinator.calls.call_stream import CallStream, CallStreams, unary_call
@@ -86,7 +87,7 @@ async def calling(address, instance_id, *, payload_limit_bytes=1 << 20, **option
         **options,
     )
     try:
-        yield lambda **fields: adapter.call(compensation()._replace(**{"method": RESERVE, **fields}))
+        yield lambda **fields: adapter.call(replace(compensation(), **{"method": RESERVE, **fields}))
     finally:
         await adapter.close()
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
 
+from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, Metadata, StepName, declared_name
 from amends_coordinator.core.model.states import (
     ACTION,
@@ -46,6 +47,7 @@ TOP_LEVEL = StepName("")
 """Stands in for a fan-out's name where a set holds the plan's own steps."""
 
 _CACHED_ITEMS = 8 * MAX_ITEMS
+_NEVER_SEALED = frozenset({StepKind.RETRIABLE, StepKind.READ_ONLY})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -233,6 +235,7 @@ class StepPlan:
         response_read: A later step, the compensation or the saga's output reads the action's response.
         when: A pure function that decides whether the step runs.
         item_of: The fan-out that this step is an item of.
+        action_terms: What every attempt of the action tells the participant's barrier.
     """
 
     name: StepName
@@ -252,6 +255,17 @@ class StepPlan:
     best_effort: bool = False
     form: StepForm = SINGLE_CALL
     item_of: ForEachPlan | None = None
+    action_terms: BarrierTerms = field(init=False, compare=False, repr=False)
+
+    def __post_init__(self) -> None:
+        call, terms = self.action, NO_TERMS
+        if self.kind in _NEVER_SEALED:  # a barrier must not replay a response that the coordinator retries
+            until = self.form.until if isinstance(self.form, PollPlan) else ""
+            if call.rejected_if or until:
+                terms = BarrierTerms(rejected_if=call.rejected_if, poll_until=until)
+        elif call.rejected_codes != REJECTED_CODES:
+            terms = BarrierTerms(rejected_codes=call.rejected_codes)
+        object.__setattr__(self, "action_terms", terms)
 
     @property
     def has_flow(self) -> bool:

@@ -144,7 +144,7 @@ class Admission:
         if answer is None and (self.draining or reservation.denied):
             answer = self._refusal(name)
         if answer is None:
-            request = request if self.may_queue else request._replace(max_queue_wait_us=0)
+            request = request if self.may_queue else replace(request, max_queue_wait_us=0)
             answer = await context.participants.call(request)
             reservation.record_answer(name, answer)
             response, limited = answer.response, self.memory_reservations

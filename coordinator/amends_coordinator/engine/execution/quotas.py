@@ -388,8 +388,8 @@ def pending_quota_names(saga: Saga, directory: Directory | None = None) -> tuple
 
 
 def _waits_for_other_code(call: Intent) -> bool:
-    ended = call.attempts[-2:-1] if call.in_flight else call.attempts[-1:]
-    return bool(ended) and ended[0].reason.startswith(CODE_MISMATCH)
+    ended = call.attempts[:-1] if call.next_attempt_time is None else call.attempts
+    return ended[-1].reason.startswith(CODE_MISMATCH) if ended else False
 
 
 def queued_us(stored: StoredSaga, now: Instant, uptime: UptimeTracker) -> dict[tuple[StepName, Direction], int]:

@@ -16,6 +16,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from google.protobuf.message import DecodeError
+from msgspec.structs import replace
 
 from amends._shared import headers
 from amends._shared.payloads.rules import field_rule
@@ -101,7 +102,7 @@ class VersionRouter:
         doubts = self._doubts(instances[0].participant, versions, request.method, request.direction, reads)
         if not doubts:
             self._undoubted[request.participant, request.method, request.direction, reads] = versions
-            return request._replace(code_versions=versions), None
+            return replace(request, code_versions=versions), None
         checked: set[int] = set()
         found = ((version, each.mismatch or _mismatch(each.differences, stored, checked)) for version, each in doubts)
         mismatches = {version: mismatch for version, mismatch in found if mismatch}
@@ -109,7 +110,7 @@ class VersionRouter:
         if checked:
             metadata += ((headers.CHECKED_FIELDS, ",".join(map(str, sorted(checked)))),)
         versions = versions.difference(mismatches)
-        request = request._replace(code_versions=versions, metadata=metadata)
+        request = replace(request, code_versions=versions, metadata=metadata)
         if not mismatches or capable_instances(instances, versions):
             return request, None
         version = min(mismatches)
