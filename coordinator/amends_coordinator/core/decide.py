@@ -56,6 +56,7 @@ from amends_coordinator.core.transitions import IllegalTransitionError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from amends_coordinator.core.index.timelines import Entry
     from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import StepName
@@ -306,7 +307,7 @@ def _due_time(draft: Draft) -> Instant | None:
     saga = draft.saga
     if saga.state in _NEVER_DUE:
         return None
-    timers = draft.index.timers.lists
+    timers, new_calls = draft.timers_and_new_calls()
     times = [Instant(timers[SIGNAL][0][0])] if SIGNAL in timers else []
     if saga.client is not None and saga.client.restored and guards.awaits_client(saga):
         times += restore.missing_client_times(draft)
@@ -319,9 +320,15 @@ def _due_time(draft: Draft) -> Instant | None:
         times.append(Instant(max(draft.at.now, timers[DEADLINE][0][0]) + OVERDUE_US))
         if saga.state is SagaState.COMPENSATING:
             times += grace_ends(draft)
+    for call in new_calls:
+        times.append(Instant(draft.at.now + draft.plan.by_name[call.step].call(call.direction).timeout_us + OVERDUE_US))
     if RETRY in timers:
-        for intent in draft.rows(timers[RETRY]):
-            if intent.next_attempt_time is not None and not intent.by_client and not waits_for_calls(draft, intent):
-                times.append(intent.next_attempt_time)
-                break
+        times += _first_retry_time(draft, timers[RETRY])
     return min(times) if times else None
+
+
+def _first_retry_time(draft: Draft, retries: Iterable[Entry]) -> list[Instant]:
+    for intent in draft.rows(retries):
+        if intent.next_attempt_time is not None and not intent.by_client and not waits_for_calls(draft, intent):
+            return [intent.next_attempt_time]
+    return []

@@ -31,6 +31,7 @@ from amends_coordinator.core.model.states import (
     ACTION,
     ENDS,
     PENDING,
+    RUNNING,
     DeadLetterReason,
     Direction,
     IntentState,
@@ -42,8 +43,10 @@ from amends_coordinator.core.model.step_sets import ascending
 from amends_coordinator.core.transitions import IntentMove, SagaMove, move_intent, move_saga
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
+    from amends_coordinator.core.index.progress import Timer
+    from amends_coordinator.core.index.timelines import Entry
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.client import AddedStep, ClientPlan, ClientSession
     from amends_coordinator.core.model.events import EventContext
@@ -106,7 +109,7 @@ class Draft(SagaView):
         SagaView.__init__(self, saga)
         self.at = at
         self._before = saga
-        self._announced: dict[IntentKey, None] = {}
+        self._announced: dict[IntentKey, Intent] = {}
         self._letters_changed: dict[DeadLetterId, DeadLetter] = {}
         self._effects: list[Effect] = []
 
@@ -126,6 +129,16 @@ class Draft(SagaView):
     @property
     def has_pending(self) -> bool:
         return any(self._row(key).state is PENDING for key in chain(self._changed, self._stored.pending))
+
+    def timers_and_new_calls(self) -> tuple[dict[Timer, list[Entry]], Iterable[Intent]]:
+        """Return the index's timers, and the calls just announced that they do not list yet.
+
+        The next decision usually replaces such a call's row, so it would be indexed for its deadline alone.
+        """
+        new, timers = self._announced, self._index.timers
+        if self._unindexed == new and self.saga.state is RUNNING and timers.places.keys().isdisjoint(new):
+            return timers.lists, new.values()
+        return self.index.timers.lists, ()
 
     def steps_and_items(self) -> Iterator[StepPlan]:
         """Yield the plan's steps. The items of a fan-out that has started come before it."""
@@ -166,9 +179,9 @@ class Draft(SagaView):
             attempt = replace(attempt, child_id=_next_child_id(self.saga.id, intent))
         if len(intent.attempts) >= _ATTEMPTS_KEPT:
             intent = _trim_attempts(intent)
-        self.put(intent, attempt=number, attempts=(*intent.attempts, attempt), next_attempt_time=None)
+        row = self.put(intent, attempt=number, attempts=(*intent.attempts, attempt), next_attempt_time=None)
         if intent.method:  # the client performs an effect
-            self._announced[intent.step, intent.direction] = None
+            self._announced[intent.step, intent.direction] = row
             self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
 
     def close_attempt(self, intent: Intent, answer: AttemptResult) -> Intent:
@@ -287,7 +300,7 @@ class Draft(SagaView):
 
     def _sleep_end_time(self) -> Instant | None:
         """Return when the next sleep ends, if every step that has started and is not done is a sleep."""
-        if self.saga.state is not SagaState.RUNNING or self.saga.abort_requested or self.dead_letters.open_count:
+        if self.saga.state is not RUNNING or self.saga.abort_requested or self.dead_letters.open_count:
             return None
         index, times = self.index, list[Instant]()
         for position in ascending(index.created & ~index.done):

@@ -72,8 +72,9 @@ def max_queue_wait_us(saga: Saga, call: Intent) -> int | None:
     """Return how much longer other work waits for a pending call, or None if there is no such limit."""
     step = saga.plan.by_name[call.step]
     if not step.best_effort:
-        rolls_back = saga.state is SagaState.COMPENSATING and guards.stalled_is_skipped(saga.plan.failure_policy)
-        if not rolls_back or call.direction is ACTION or is_stalled(saga.plan, call):
+        if call.direction is ACTION or saga.state is not SagaState.COMPENSATING:
+            return None
+        if not guards.stalled_is_skipped(saga.plan.failure_policy) or is_stalled(saga.plan, call):
             return None
     return max(0, time_left_us(call, step.call(call.direction).retry))
 
@@ -84,12 +85,12 @@ def waits_only_for_calls(saga: Saga) -> bool:
     Any other saga may have to be loaded when it is due, even if it cannot call. The saga's own timeout needs no such
     care, because the ledger lets it bypass the queues.
     """
-    if not saga.begun:
-        return not saga.plan.starts_with_timer
     if saga.state is SagaState.COMPENSATING:
         return not _delays_older_steps(saga)
     if not saga.plan.has_timers:
         return saga.client is None or not _has_pending_effect(IndexedIntents.of(saga.intents))
+    if not saga.begun:
+        return not saga.plan.starts_with_timer
     return _NEED_NO_ANSWER.isdisjoint(SagaView(saga).index.timers.lists)
 
 

@@ -17,7 +17,7 @@ from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, Payloads, SignalPlan, SleepPlan, UnreadableResponseError
-from amends_coordinator.core.model.states import Direction
+from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.builders import (
     BindingScope,
     BindingTarget,
@@ -86,7 +86,7 @@ class CompiledDefinition:
         self._types = _ByCall(_call_types(definition, schema))
         for step in self.plan.steps:
             if step.declared.replay is not None:
-                self._types[step.name, Direction.LOOKUP] = self._types[step.name, Direction.ACTION]
+                self._types[step.name, Direction.LOOKUP] = self._types[step.name, ACTION]
         self._parsers: _ByCall[Callable[[bytes], bool]] = _ByCall(
             (key, partial(_parses, message_class(types.response).FromString)) for key, types in self._types.items()
         )
@@ -97,7 +97,7 @@ class CompiledDefinition:
         scope = BindingScope(
             ledger_name=ledger_name,
             input=schema.message(definition.input_type),
-            steps={step: types for (step, direction), types in self._types.items() if direction is Direction.ACTION},
+            steps={step: types for (step, direction), types in self._types.items() if direction is ACTION},
             flow=FlowReaders(definition, schema),
         )
         self._scope = scope
@@ -115,10 +115,11 @@ class CompiledDefinition:
         self._literal_bytes = sum(size.literal_bytes * count for size, count in uses)
         self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
-        self._response_reads = {
-            step: tuple(find_path(scope.steps[StepName(step)].response, path) for path in paths)
-            for step, paths in response_reads(definition).items()
-        }
+        reads = response_reads(definition)
+        self._response_reads = _ByCall(
+            ((step, ACTION), tuple(find_path(scope.steps[step].response, path) for path in reads.get(step, ())))
+            for step in self.plan.by_name
+        )
         self._input_sleeps = {
             StepName(step.name): time_source(step).input
             for step in definition.steps
@@ -136,7 +137,7 @@ class CompiledDefinition:
 
     def response_reads(self, step: StepName) -> tuple[Path, ...]:
         """Return the fields of a step's response that bindings and conditions read."""
-        return self._response_reads.get(declared_name(step), ())
+        return self._response_reads[step, ACTION]
 
     def request_template(self, step: StepName, direction: Direction) -> pb.MessageTemplate:
         """Return how a call's request is built. The caller must not change it."""
@@ -234,7 +235,7 @@ class CompiledDefinition:
     def signal_type(self, step: str) -> str | None:
         """Return the full name of the type that a step waits for, if there is such a step."""
         wait = self.plan.by_name.get(StepName(step))
-        return self.response_type(wait.name, Direction.ACTION) if wait and isinstance(wait.form, SignalPlan) else None
+        return self.response_type(wait.name, ACTION) if wait and isinstance(wait.form, SignalPlan) else None
 
     def canonical_signal(
         self,
@@ -257,7 +258,7 @@ class CompiledDefinition:
             raise PayloadError(f"step {step} is a sleep, which takes no signal; signals: {listing(waits)}", path="step")
         if step not in waits:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
-        wanted = self._types[StepName(step), Direction.ACTION].response
+        wanted = self._types[StepName(step), ACTION].response
         value = with_removed_fields(wanted, stored or b"", value)
         if not has_type(wanted, type_name, value, may_be_renamed=is_declared):
             raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
@@ -278,7 +279,7 @@ class CompiledDefinition:
 
     def canonical_response(self, step: StepName, value: bytes) -> bytes:
         """Complete an action's response that an operator supplies, and that parses. Raises `PayloadError`."""
-        kind = self.schema_of(step).message(self.response_type(step, Direction.ACTION))
+        kind = self.schema_of(step).message(self.response_type(step, ACTION))
         parsed = message_class(kind).FromString(value)
         if payload_form(kind):
             complete(parsed, "response", sender=Sender.PYTHON)
@@ -289,7 +290,7 @@ class CompiledDefinition:
     def _check_answers(self, step: StepName, signal: Message, path: str) -> None:
         wait = self.plan.by_name.get(step)
         if wait is not None and isinstance(wait.form, SignalPlan) and wait.form.single_answer:
-            check_single_answer(signal, self._types[step, Direction.ACTION].response, path)
+            check_single_answer(signal, self._types[step, ACTION].response, path)
 
     def request_to_send(self, step: StepName, direction: Direction, request: bytes) -> tuple[bytes, Metadata]:
         """Return a stored request as its participant receives it, with the headers that belong to it."""
@@ -372,7 +373,7 @@ def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:
 def calls_of(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
     """Yield the calls that a step has."""
     if form_of(step) in (Form.CALL, Form.POLL):
-        yield Direction.ACTION, step.action
+        yield ACTION, step.action
     if step.HasField("compensation"):
         yield Direction.COMPENSATION, step.compensation
     if step.HasField("lookup"):
@@ -385,7 +386,7 @@ def _call_types(
     for step in (*definition.steps, *definition.on_compensated):
         if form_of(step) is Form.SIGNAL:
             signal = schema.message(step.signal.message_type)
-            yield (StepName(step.name), Direction.ACTION), StepMessages(request=signal, response=signal)
+            yield (StepName(step.name), ACTION), StepMessages(request=signal, response=signal)
         for direction, call in calls_of(step):
             signature = schema.signature(call)
             messages = StepMessages(request=signature.input_type, response=signature.output_type)

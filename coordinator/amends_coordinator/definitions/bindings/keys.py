@@ -8,8 +8,9 @@ KEY_NAMESPACE = UUID("5b0a8a5e-6d5b-5c1e-9a55-7c1d3b1c0a11")
 """Must never change: the SDK uses the same namespace, and participants store the resulting UUIDs."""
 
 _PREFIX = KEY_NAMESPACE.bytes
-_VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
-_split = itemgetter(slice(8), slice(8, 12), slice(13, 16), 16, slice(17, 20), slice(20, 32))
+_FORMATS = {digit: f"%s-%s-5%s-{'89ab'[value % 4]}%s-%s" for value, digit in enumerate("0123456789abcdef")}
+"""The text of a UUID with its version and variant, by the digit of the hash that the variant replaces."""
+_split = itemgetter(slice(8), slice(8, 12), slice(13, 16), slice(17, 20), slice(20, 32))
 
 
 def key_uuid(ledger_name: str, key: str) -> str:
@@ -18,5 +19,4 @@ def key_uuid(ledger_name: str, key: str) -> str:
     This equals `uuid.uuid5`, which takes three times as long. Every call needs one.
     """
     text = sha1(_PREFIX + f"{ledger_name}/{key}".encode(), usedforsecurity=False).hexdigest()
-    first, second, third, variant, fourth, fifth = _split(text)
-    return f"{first}-{second}-5{third}-{_VARIANTS[variant]}{fourth}-{fifth}"
+    return _FORMATS[text[16]] % _split(text)

@@ -22,7 +22,7 @@ class Lease:
         self._clock = clock
         self._ttl_s = ttl_s
         self._began_s = float("-inf")
-        self._renewed = asyncio.Event()
+        self._renewed: asyncio.Event | None = None  # exists while calls wait
 
     @property
     def holds(self) -> bool:
@@ -33,10 +33,12 @@ class Lease:
         """Record a successful write that began at this `Clock.elapsed_s` time."""
         if (heartbeat or not self._shared) and began_s > self._began_s:
             self._began_s = began_s
-            self._renewed.set()
+            if self._renewed is not None:
+                self._renewed.set()
+                self._renewed = None
 
     async def held(self) -> None:
         """Wait until calls may be made."""
         while not self.holds:
-            self._renewed.clear()
+            self._renewed = self._renewed or asyncio.Event()
             await self._renewed.wait()
