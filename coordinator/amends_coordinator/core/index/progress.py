@@ -97,7 +97,10 @@ class SagaIndex(Struct):
         """Replace what the index knows of some intents."""
         for key, intent in changed.items():
             step = view.plan.by_name[intent.step]
-            self.timers.put(key, _timers(step, intent) if intent.state in _TIMED else ())
+            if intent.state in _TIMED:
+                self.timers.put(key, _timers(step, intent))
+            elif key in self.timers.places:
+                self.timers.put(key, ())
             if intent.direction is ACTION:
                 if step.item_of is None:
                     self._update_step(view, step, intent)

@@ -48,9 +48,8 @@ class Decision(Struct, frozen=True):
         intents = IndexedIntents.of(self.saga.intents).updated(
             dict(zip(map(key_of, announced), announced, strict=True))
         )
-        records = self.records
-        changed = tuple(map(intents.by_key.__getitem__, map(key_of, records.intents)))
-        records = Records(changed, records.dead_letters, tuple(announced), records.steps)
+        changed = tuple(map(intents.by_key.__getitem__, map(key_of, self.records.intents)))
+        records = replace(self.records, intents=changed, announced=tuple(announced))
         return Decision(replace(self.saga, intents=intents), records, self.effects, self.changed)
 
     def followed_by(self, second: Decision) -> Decision:

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.uptime import UptimeTracker
@@ -208,15 +208,12 @@ class Quotas:
             quota.throttle = min(PROBE_LIMIT, self._normal_limit)
 
     def _limit(self, quota: Quota) -> int:
-        limit = self._share(quota.held)
+        """The normal limit is half of the node, so two other sagas lower it by one."""
+        others = self.saga_count - quota.held
+        limit = max(1, self._normal_limit - others // 2) if others > 0 else self._normal_limit
         if quota.throttle:
             limit = min(limit, quota.throttle)
         return min(limit, quota.held) if quota.exceeds_memory else limit
-
-    def _share(self, held: int) -> int:
-        """Return the limit of a quota with `held` slots. It is half of the node, so two other sagas lower it by one."""
-        others = self.saga_count - held
-        return max(1, self._normal_limit - others // 2) if others > 0 else self._normal_limit
 
     def room(self, *, is_served: Callable[[str], bool]) -> ClaimSlots:
         """Return the free slots for a claim.
@@ -231,7 +228,7 @@ class Quotas:
                 quota.unanswered = quota.throttle = 0
             free = left[quota_queue(name)] = max(0, self._limit(quota) - quota.held)
             left[quota_queue(name + SECOND_QUEUE)] = sys.maxsize if self._silent_us(quota) >= SILENT_AFTER_US else free
-        return ClaimSlots(ClaimQuota(each=self._share(0), left=left), self._generation)
+        return ClaimSlots(ClaimQuota(each=self._limit(Quota(0.0, self._memory.small)), left=left), self._generation)
 
     def claimed(self, room: ClaimSlots, taken: dict[WaitReason, int], *, complete: bool) -> None:
         """Update the backlog flags after a claim.
@@ -375,21 +372,18 @@ def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory
 def pending_quota_names(saga: Saga, directory: Directory | None = None) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls."""
     intents = IndexedIntents.of(saga.intents)
-    names: list[str] = []
+    names: tuple[str, ...] = ()
     for participant, service, _ in intents.routes:
         if service:
-            names.append(quota_name(participant, service, directory))
+            names += (quota_name(participant, service, directory),)
     if len(names) != 1:
-        return tuple(dict.fromkeys(names))
+        return tuple(dict.fromkeys(names)) if names else ()
     for key in intents.pending:
-        if not _waits_for_other_code(intents.by_key[key]):
-            return (names[0],)
+        call = intents.by_key[key]
+        ended = call.attempts[:-1] if call.next_attempt_time is None else call.attempts
+        if not (ended and ended[-1].reason.startswith(CODE_MISMATCH)):
+            return names
     return (names[0] + OTHER_CODE,)
-
-
-def _waits_for_other_code(call: Intent) -> bool:
-    ended = call.attempts[:-1] if call.next_attempt_time is None else call.attempts
-    return ended[-1].reason.startswith(CODE_MISMATCH) if ended else False
 
 
 def queued_us(stored: StoredSaga, now: Instant, uptime: UptimeTracker) -> dict[tuple[StepName, Direction], int]:
