@@ -1,5 +1,6 @@
 """The UUID form of an idempotency key."""
 
+from collections.abc import Callable
 from hashlib import sha1
 from operator import itemgetter
 from uuid import UUID
@@ -10,7 +11,9 @@ KEY_NAMESPACE = UUID("5b0a8a5e-6d5b-5c1e-9a55-7c1d3b1c0a11")
 _PREFIX = KEY_NAMESPACE.bytes
 _FORMATS = {digit: f"%s-%s-5%s-{'89ab'[value % 4]}%s-%s" for value, digit in enumerate("0123456789abcdef")}
 """The text of a UUID with its version and variant, by the digit of the hash that the variant replaces."""
-_split = itemgetter(slice(8), slice(8, 12), slice(13, 16), slice(17, 20), slice(20, 32))
+_split: Callable[[str], tuple[str, ...]] = itemgetter(
+    slice(8), slice(8, 12), slice(13, 16), slice(17, 20), slice(20, 32)
+)
 
 
 def key_uuid(ledger_name: str, key: str) -> str:
