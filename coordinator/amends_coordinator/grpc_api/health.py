@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc  # type: ignore[import-untyped]  # ships no types
 
+from amends._shared.generic_handlers import generic_handlers
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -31,7 +33,7 @@ class Health:
         self._reported: dict[str, bool] = {}
         self._servicer = _health.aio.HealthServicer()
         for server in servers:
-            _health_grpc.add_HealthServicer_to_server(self._servicer, server)
+            server.add_generic_rpc_handlers(generic_handlers(_health_grpc.add_HealthServicer_to_server, self._servicer))
 
     async def update(self, *, ledger: bool = True, sweeper: bool = True) -> None:
         """Report whether the ledger responds and the sweeper loop runs. Has no effect after `shut_down`."""

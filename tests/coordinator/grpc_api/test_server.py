@@ -106,6 +106,16 @@ async def test_health_of_the_process_and_each_service(served: Served) -> None:
     assert {await health(served, name) for name in (*ready, *parts)} == {serving}
 
 
+async def test_health_check_waits_for_the_calls_before_it(served: Served) -> None:
+    """The SDK's client spreads a burst by this order."""
+    await health(served, "")
+    unknown = served.channel.unary_unary("/amends.v1.SagaService/Unknown")
+    calls = [unknown(b"") for _ in range(200)]
+    await health(served, "")
+    assert sum(call.done() for call in calls) > 150
+    await asyncio.gather(*calls, return_exceptions=True)
+
+
 async def test_reflection_lists_public_services_and_error_details(served: Served) -> None:
     grpc_module: Any = reflection_pb2_grpc
     stub = grpc_module.ServerReflectionStub(served.channel)

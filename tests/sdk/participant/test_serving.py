@@ -233,3 +233,21 @@ async def _refused(channel: grpc.aio.Channel) -> None:
             if error.code() is not grpc.StatusCode.CANCELLED:
                 assert_unavailable(error)
                 return
+
+
+async def test_health_check_waits_for_the_calls_before_it() -> None:
+    """The coordinator spreads a burst by this order."""
+    started = []
+
+    async def reserve(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
+        started.append(request)
+        return ReserveResponse()
+
+    server = ParticipantServer("inventory", coordinator=NO_COORDINATOR)
+    server.add(Inventory(reserve))
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        await channel.channel_ready()
+        calls = [InventoryServiceStub(channel).Reserve(ReserveRequest()) for _ in range(200)]
+        await health_of(channel, "")
+        assert len(started) > 150
+        await asyncio.gather(*calls)

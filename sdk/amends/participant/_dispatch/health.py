@@ -13,6 +13,8 @@ from typing import Any
 
 import grpc
 
+from amends._shared.generic_handlers import generic_handlers
+
 # grpcio-health-checking ships no types, hence Any and the import by name.
 _messages: Any = importlib.import_module("grpc_health.v1.health_pb2")
 _services: Any = importlib.import_module("grpc_health.v1.health_pb2_grpc")
@@ -28,7 +30,7 @@ class Health:
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Add the service to a server that has not started."""
-        _services.add_HealthServicer_to_server(self, server)
+        server.add_generic_rpc_handlers(generic_handlers(_services.add_HealthServicer_to_server, self))
 
     def stop_serving(self) -> None:
         """Report NOT_SERVING and end all `Watch` streams."""

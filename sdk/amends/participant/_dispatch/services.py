@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import cast
@@ -16,6 +16,7 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, Service
 
 from amends._definition.descriptors import unknown_methods
 from amends._definition.functions import FunctionStep, MethodStep, Service
+from amends._shared.generic_handlers import Register, generic_handlers
 from amends.participant._dispatch.functions import ServiceHandler, service_handler, services_in
 from amends.participant.errors import InvalidParticipantError
 
@@ -95,22 +96,6 @@ def files_of(services: Iterable[ServiceDescriptor]) -> descriptor_pb2.FileDescri
     )
 
 
-Register = Callable[[object, object], None]
-
-
-class _Recorder:
-    """A stand-in server that captures the handlers which generated code registers."""
-
-    def __init__(self) -> None:
-        self.handlers: list[grpc.ServiceRpcHandler] = []
-
-    def add_generic_rpc_handlers(self, handlers: Iterable[grpc.ServiceRpcHandler]) -> None:
-        self.handlers.extend(handlers)
-
-    def add_registered_method_handlers(self, service_name: str, handlers: Mapping[str, object]) -> None:
-        """Ignore this second registration of the same handlers."""
-
-
 def _generated_bases(cls: type) -> Iterator[tuple[type, Register]]:
     """Yield each generated base class with its `add_..._to_server` function."""
     for base in inspect.getmro(cls):
@@ -120,9 +105,7 @@ def _generated_bases(cls: type) -> Iterator[tuple[type, Register]]:
 
 
 def _register(servicer: object, base: type, register: Register) -> ServedService:
-    recorder = _Recorder()
-    register(servicer, recorder)
-    handlers = recorder.handlers[0]
+    handlers = generic_handlers(register, servicer)[0]
     name = handlers.service_name()
     # A _pb2_grpc module imports only the modules of its messages, which may not include the service's own.
     with suppress(ModuleNotFoundError):
