@@ -155,7 +155,7 @@ class _PrometheusEndpoint:
             from prometheus_client import start_http_server
         except ImportError:
             raise ExportError(
-                'the Prometheus exporter is not installed: run `pip install ".[prometheus]"` in an amends checkout, '
+                "the Prometheus exporter is not installed: add amends[prometheus] to your install command, "
                 "or unset AMENDS_PROMETHEUS_PORT"
             ) from None
         try:

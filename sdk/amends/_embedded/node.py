@@ -266,7 +266,7 @@ def _require_extra() -> None:
             if find_spec(module) is None:
                 import_module(module)  # raises the usual error
     except ImportError as error:
-        advice = 'In a checkout, run: pip install ".[coordinator]"'
+        advice = "Add the extra to your install command: amends[coordinator]"
         raise EmbeddedError(f"embedded mode needs the coordinator extra ({error}). {advice}") from error
 
 

@@ -23,7 +23,7 @@ from importlib.util import find_spec
 
 if find_spec("google.adk") is None:
     raise ModuleNotFoundError(
-        'amends.adk needs google-adk. In a checkout, run: pip install ".[adk]"', name="google.adk"
+        "amends.adk needs google-adk. Add the extra to your install command: amends[adk]", name="google.adk"
     )
 
 from amends.adk._actions.stage import saga_stage

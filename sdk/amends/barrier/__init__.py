@@ -19,7 +19,7 @@ try:
     import_module("sqlalchemy.ext.asyncio")  # SQLAlchemy 2.1 needs greenlet for this; the coordinator extra lacks it
 except ImportError as error:
     raise ModuleNotFoundError(
-        'amends.barrier needs SQLAlchemy with asyncio support. In a checkout, run: pip install ".[barrier]"',
+        "amends.barrier needs SQLAlchemy with asyncio support. Add the extra to your install command: amends[barrier]",
         name="sqlalchemy",
     ) from error
 

@@ -17,7 +17,7 @@ try:
     import_module("django.db")
 except ImportError as error:
     raise ModuleNotFoundError(
-        'amends.django needs Django. In a checkout, run: pip install ".[django]"', name="django"
+        "amends.django needs Django. Add the extra to your install command: amends[django]", name="django"
     ) from error
 
 from amends._storage.barrier.effect import Effect, EffectState

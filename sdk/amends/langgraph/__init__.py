@@ -11,7 +11,7 @@ from importlib.util import find_spec
 
 if find_spec("langgraph") is None:
     raise ModuleNotFoundError(
-        'amends.langgraph needs langgraph. In a checkout, run: pip install ".[langgraph]"', name="langgraph"
+        "amends.langgraph needs langgraph. Add the extra to your install command: amends[langgraph]", name="langgraph"
     )
 
 from amends.langgraph._run import GraphRun, run_graph

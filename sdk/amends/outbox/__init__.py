@@ -11,7 +11,7 @@ try:
     import_module("sqlalchemy.ext.asyncio")  # SQLAlchemy 2.1 needs greenlet, which the coordinator extra lacks
 except ImportError as error:
     raise ModuleNotFoundError(
-        'amends.outbox requires SQLAlchemy with asyncio support. In an amends checkout, run: pip install ".[barrier]"',
+        "amends.outbox needs SQLAlchemy with asyncio support. Add the extra to your install command: amends[barrier]",
         name="sqlalchemy",
     ) from error
 

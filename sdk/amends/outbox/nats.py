@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 if find_spec("nats") is None:
     raise ModuleNotFoundError(
-        'amends.outbox.nats requires nats-py. In an amends checkout, run: pip install ".[nats]"', name="nats"
+        "amends.outbox.nats requires nats-py. Add the extra to your install command: amends[nats]", name="nats"
     )
 
 import nats

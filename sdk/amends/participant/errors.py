@@ -121,7 +121,7 @@ class TryLater(NotDone):
 class WiringFault(NotDone):
     """Report a configuration error, such as a wrong API key: the handler did nothing, and someone must fix it.
 
-    Raise it only before any side effect. The coordinator retries until the call's `maximum_refusals` are spent. An
+    Raise it only before any side effect. The coordinator retries until the call's `maximum_refusal_count` is spent. An
     action that can still be rejected then rolls the saga back, and any other action or a compensation opens a dead
     letter.
 

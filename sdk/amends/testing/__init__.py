@@ -115,7 +115,7 @@ def _import(module_name: str) -> ModuleType:
             raise
         raise ModuleNotFoundError(
             f"amends.testing requires the coordinator extra (no module {missing}): "
-            'run pip install ".[coordinator]" in an amends checkout',
+            "add amends[coordinator] to your install command",
             name=error.name,
         ) from error
 

@@ -39,7 +39,7 @@ def python(program: str) -> subprocess.CompletedProcess[str]:
 def test_without_the_cli_extra(module: str) -> None:
     done = python(WITHOUT.format(module=module, argv=["amends", "version"]))
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr == 'The amends command needs the cli extra. In a checkout, run: pip install ".[cli]"\n'
+    assert done.stderr == "The amends command needs the cli extra. Add the extra to your install command: amends[cli]\n"
 
 
 @pytest.mark.parametrize(

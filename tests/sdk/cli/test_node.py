@@ -111,4 +111,4 @@ def test_without_the_coordinator_extra(command: str, module: str) -> None:
         [sys.executable, "-c", WITHOUT.format(module=module), command], check=False, capture_output=True, text=True
     )
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.endswith(f'(no module {module}). In a checkout, run: pip install ".[coordinator]"\n')
+    assert done.stderr.endswith(f"(no module {module}). Add the extra to your install command: amends[coordinator]\n")

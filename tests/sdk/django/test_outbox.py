@@ -269,4 +269,4 @@ def test_django_and_sqlalchemy_are_optional():
         "import amends.django; del sys.modules['amends.django']; sys.modules['django.db'] = None; import amends.django"
     )
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert 'pip install ".[django]"' in ended.stderr.splitlines()[-1]
+    assert "amends[django]" in ended.stderr.splitlines()[-1]

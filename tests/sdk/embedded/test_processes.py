@@ -149,4 +149,4 @@ def test_gevent_is_refused_at_once(terminal, options, patched):
 
 def test_missing_extra(terminal):
     program = "import sys, amends; sys.modules['structlog'] = None; amends.embedded_sync('sqlite:///a.db')"
-    assert 'pip install ".[coordinator]"' in terminal.run(f'python -c "{program}"', 1).splitlines()[-1]
+    assert "amends[coordinator]" in terminal.run(f'python -c "{program}"', 1).splitlines()[-1]

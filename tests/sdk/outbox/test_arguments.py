@@ -123,4 +123,4 @@ async def test_a_relay_is_used_once() -> None:
 def test_missing_extra_is_named(missing: str, module: str) -> None:
     code = f"import sys; sys.modules[{missing!r}] = None; import {module}"
     done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)
-    assert 'pip install ".[' in done.stderr
+    assert "amends[" in done.stderr

@@ -27,7 +27,7 @@ import amends.testing
 try:
     amends.testing.Rehearsal
 except ModuleNotFoundError as error:
-    sys.exit(0 if 'pip install ".[coordinator]"' in str(error) else str(error))
+    sys.exit(0 if 'amends[coordinator]' in str(error) else str(error))
 sys.exit("it was there")
 """
 

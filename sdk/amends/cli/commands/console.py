@@ -51,7 +51,9 @@ def console(
     If the coordinator requires authentication, each user signs in with their own token.
     """
     if not has_console_extra():
-        raise CommandError('This command needs the console extra. In a checkout, run: pip install ".[console]"')
+        raise CommandError(
+            "This command needs the console extra. Add the extra to your install command: amends[console]"
+        )
     ledger_url = coordinator if is_ledger_alone(coordinator) else ""
     if is_ledger_url(coordinator):
         coordinator = amends.embedded_address(coordinator)

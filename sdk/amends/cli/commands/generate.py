@@ -28,7 +28,7 @@ from amends.protos import ANNOTATIONS, include_directory
 from amends.v1.annotations_pb2 import StepOptions
 
 PLUGINS = ("protoc-gen-mypy", "protoc-gen-mypy_grpc")
-EXTRA = 'run pip install ".[cli]" in a checkout of amends'
+EXTRA = "add amends[cli] to your install command"
 COPIED_COMMENT = re.compile(
     r'(?P<head>:\n(?P<indent> +)""")(?!Missing associated documentation|Constructor\.\n)(?P<text>.*?)'
     r'(?P<tail>\n(?P=indent)"""\n(?=\n| +context\.))',

@@ -144,5 +144,5 @@ def coordinator_extra() -> Generator[None]:
         missing = (error.name or "").split(".")[0]
         if missing in ("amends", "amends_coordinator"):
             raise
-        advice = 'In a checkout, run: pip install ".[coordinator]"'
+        advice = "Add the extra to your install command: amends[coordinator]"
         raise CommandError(f"This command needs the coordinator extra (no module {missing}). {advice}") from error

@@ -87,7 +87,7 @@ async def test_unsupported_database(stage: Stage, caplog: pytest.LogCaptureFixtu
 def test_missing_extra_is_named(package: str, missing: str) -> None:
     program = f"import sys; sys.modules['{missing}'] = None; import amends.{package}"
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert 'pip install ".[barrier]"' in ended.stderr.splitlines()[-1]
+    assert "amends[barrier]" in ended.stderr.splitlines()[-1]
 
 
 async def entered(rig: Rig) -> None:
