@@ -12,8 +12,6 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO, cast
 
-import structlog
-
 from amends._shared.repair import repair_advice
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.logger import get_logger
@@ -194,6 +192,8 @@ def configure(*, level: str, form: str, stream: TextIO | None = None) -> None:
     """Configure logging for the process, libraries included. `form` is "console" or "json"; the default stream is
     stderr.
     """
+    import structlog  # slow to import, and an embedded coordinator does not use it
+
     out = sys.stderr if stream is None else stream
     lossy = cast("TextIO", _LossyStream(out))
     number = logging.getLevelNamesMapping()[level.upper()]
@@ -244,6 +244,8 @@ class _LossyStream:
 
 
 def _renderer(form: str, *, colours: bool) -> list[Processor]:
+    import structlog
+
     if form == "json":
         # Structured tracebacks would show local variables, which hold payloads.
         return [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]

@@ -32,7 +32,9 @@ UNUSED = {
     "opentelemetry.exporter",
     "opentelemetry.sdk",
     "psycopg",
+    "rich",
     "sqlalchemy.dialects.postgresql",
+    "structlog",
 }
 
 
