@@ -50,18 +50,6 @@ TRANSPORT_ERROR = re.compile(r"http2 header with status|unexpected HTTP status c
 """Matches a status that gRPC derived from an HTTP status or a stream reset. Only the message tells it from a real
 `grpc-status`. The second phrase is grpc-go's, which a proxy written in Go relays."""
 
-_COMMON_HEADERS = (
-    headers.KEY,
-    headers.KEY_UUID,
-    headers.SAGA_ID,
-    headers.LEDGER,
-    headers.STEP,
-    headers.KIND,
-    headers.DIRECTION,
-    headers.ATTEMPT,
-    headers.STEP_TIME,
-)
-
 
 async def send(
     transport: Transport,
@@ -149,18 +137,17 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
     barrier = request.barrier
     if barrier.replay_after:
         request = _as_action(request)
-    values = (
-        request.key,
-        key_uuid(ledger_name, request.key),
-        request.saga_id,
-        ledger_name,
-        request.step,
-        request.kind.lower(),
-        headers.CONDITIONAL if barrier.conditional else request.direction.lower(),
-        str(request.attempt),
-        f"{_format_second(second)}.{micros:06d}Z",
-    )
-    pairs: list[tuple[str, str]] = list(zip(_COMMON_HEADERS, values, strict=True))
+    pairs: list[tuple[str, str]] = [
+        (headers.KEY, request.key),
+        (headers.KEY_UUID, key_uuid(ledger_name, request.key)),
+        (headers.SAGA_ID, request.saga_id),
+        (headers.LEDGER, ledger_name),
+        (headers.STEP, request.step),
+        (headers.KIND, request.kind.lower()),
+        (headers.DIRECTION, headers.CONDITIONAL if barrier.conditional else request.direction.lower()),
+        (headers.ATTEMPT, str(request.attempt)),
+        (headers.STEP_TIME, f"{_format_second(second)}.{micros:06d}Z"),
+    ]
     if request.action_key is not None:
         pairs.append((headers.ACTION_KEY, request.action_key))
         pairs.append((headers.ACTION_KEY_UUID, key_uuid(ledger_name, request.action_key)))
