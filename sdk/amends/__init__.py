@@ -195,7 +195,7 @@ __all__ = [
     "not_none",
 ]
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 HOMES = (
     "errors",
