@@ -119,7 +119,7 @@ async def release_restored(host, evidences, stopped_s, hold_s):
 async def play(host, evidence):
     """Run a saga until it has no work left, and fill in its evidence."""
     saga, evidence.started_s = evidence.saga, host.now()
-    evidence.started_at = host.databases["left"].date_of(evidence.started_s)
+    evidence.started_at = evidence.started_at or host.databases["left"].date_of(evidence.started_s)
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task((run_driven if saga.runs else run_declared)(host, evidence))]

@@ -1,6 +1,7 @@
 """Clients see no error during a rolling restart or a failover of the primary."""
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 
@@ -37,7 +38,9 @@ async def test_rolling_restart_under_load(system):
 async def test_primary_failover_loses_nothing_acknowledged(system):
     """S11: the primary dies while commits wait for the standby. The failover fences no node."""
     async with running_load(system, rate=15) as load, SagaClient(system.target) as client:
-        first, unreplicated = (Evidence(name, Saga("plain", (Step("a"),))) for name in ("first", "unreplicated"))
+        # The load repeats these starts. `started_at` is part of the input, so it must not change.
+        saga, now = Saga("plain", (Step("a"),)), datetime.now(UTC)
+        first, unreplicated = (Evidence(name, saga, started_at=now) for name in ("first", "unreplicated"))
         await start(client, first)  # registers the definition
         load.add(first)
         await load.progress(10)
