@@ -49,6 +49,7 @@ async def run(options, data, package):
     if times_s := system.takeovers_s:
         print(f"takeover: median={statistics.median(times_s):.1f}s max={max(times_s):.1f}s lease={options.lease:g}s")
     print(f"children: on_killed_nodes={system.interrupted_children}")
+    print(f"calls: streamed={system.streamed_count}")
     print("kinds:", _pairs(Counter("driven" if each.saga.runs else "declared" for each in load.evidences)))
     print("clients:", _pairs(Counter("sync" if each.saga.blocking else "async" for each in load.evidences)))
     print("outcomes:", _pairs(count_outcomes(load.evidences)))

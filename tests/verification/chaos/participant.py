@@ -9,6 +9,7 @@ from pathlib import Path
 import grpc
 
 from amends import ParticipantServer, StepInterceptor
+from amends.participant._dispatch.local_dispatch import UnaryContext
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from scripted.v1 import scripted_pb2_grpc
 from tests.support.generated.actors import until_answered
@@ -22,7 +23,13 @@ MAX_DELAY_S = 0.2
 
 
 class Network(grpc.aio.ServerInterceptor):
-    """Delays calls, and replaces the responses that the saga's metadata names with an error."""
+    """Delays calls, and replaces the responses that the saga's metadata names with an error.
+
+    It appends one byte to the file `streamed` for each call that arrives on a call stream.
+    """
+
+    def __init__(self, data):
+        self._streamed = (data / "streamed").open("ab", buffering=0)
 
     async def intercept_service(self, continuation, handler_call_details):
         handler = await continuation(handler_call_details)
@@ -32,6 +39,8 @@ class Network(grpc.aio.ServerInterceptor):
         attempt = "/".join(headers.get(f"amends-{name}", "").split(".")[0] for name in ("step", "direction", "attempt"))
 
         async def delayed(request, context):
+            if isinstance(context, UnaryContext):
+                self._streamed.write(b".")
             await asyncio.sleep(random.uniform(0, MAX_DELAY_S))
             response = await handler.unary_unary(request, context)
             await asyncio.sleep(random.uniform(0, MAX_DELAY_S))
@@ -46,15 +55,16 @@ async def serve(name, coordinators, port, path):
     is_restart = Path(path).exists()  # noqa: ASYNC240 - nothing else runs yet
     database = Database(name, time.time, path)
     database.upgraded = is_restart
+    network = Network(Path(path).parent)
     if name == STATIC:
-        await serve_static(name, coordinators, port, database, is_restart)
+        await serve_static(name, coordinators, port, database, network, is_restart=is_restart)
     else:
-        await serve_registered(name, coordinators, port, database)
+        await serve_registered(name, coordinators, port, database, network)
 
 
-async def serve_static(name, coordinators, port, database, is_restart):
+async def serve_static(name, coordinators, port, database, network, *, is_restart):
     """Serve on a plain gRPC server. An operator adds it once, and a restart keeps its port."""
-    servicers, server = services_of(database), grpc.aio.server(interceptors=[Network(), StepInterceptor(name)])
+    servicers, server = services_of(database), grpc.aio.server(interceptors=[network, StepInterceptor(name)])
     for servicer in servicers:
         getattr(scripted_pb2_grpc, f"add_{type(servicer).__base__.__name__}_to_server")(servicer, server)
     request = registration_of(name, servicers)
@@ -67,8 +77,8 @@ async def serve_static(name, coordinators, port, database, is_restart):
     await server.wait_for_termination()
 
 
-async def serve_registered(name, coordinators, port, database):
-    server = ParticipantServer(name, coordinator=coordinators, port=int(port), interceptors=[Network()])
+async def serve_registered(name, coordinators, port, database, network):
+    server = ParticipantServer(name, coordinator=coordinators, port=int(port), interceptors=[network])
     for service in services_of(database):
         server.add(service)
     await server.start()

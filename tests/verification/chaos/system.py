@@ -38,7 +38,7 @@ class System:
             "AMENDS_HEARTBEAT_INTERVAL_S": str(lease_s / 5),
         }
         self.nodes = {
-            name: Process(["amends_coordinator"], {**settings, "AMENDS_NODE_NAME": name}, data / f"{name}.log")
+            name: Process([f"{__package__}.node"], {**settings, "AMENDS_NODE_NAME": name}, data / f"{name}.log")
             for name in ("node1", "node2", "node3")
         }
         self.participants = []
@@ -47,6 +47,11 @@ class System:
     @property
     def target(self):
         return ",".join(node.address for node in self.nodes.values())
+
+    @property
+    def streamed_count(self):
+        """How many calls the participants have received on call streams."""
+        return (self.data / "streamed").stat().st_size
 
     async def query(self, statement, *values):
         return await asyncio.to_thread(ask, self.primary.url("postgres"), statement, *values)

@@ -55,3 +55,4 @@ async def test_primary_failover_loses_nothing_acknowledged(system):
         await load.progress(10)
     assert await audit(system, load) == []
     assert await system.query("SELECT fenced FROM node") == [(False,)] * 3
+    assert system.streamed_count > 0
