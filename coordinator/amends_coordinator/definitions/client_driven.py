@@ -11,7 +11,6 @@ import copy
 import re
 from functools import lru_cache
 from typing import TYPE_CHECKING
-from weakref import WeakValueDictionary
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
@@ -211,9 +210,6 @@ class ClientDefinition(CompiledDefinition):
     ) -> None:
         super().__init__(pb.SagaDefinition.FromString(stored.content), schema, ledger_name=ledger_name)
         self._compile = compile_template
-        self._templates: WeakValueDictionary[str, CompiledDefinition] = (
-            WeakValueDictionary()
-        )  # saves the catalog's lock
         plan = self.plan
         self.plan = ClientPlan(
             self.name, self.version, (), plan.timeout_us, plan.failure_policy, on_dead_letter=plan.on_dead_letter
@@ -278,7 +274,5 @@ class ClientDefinition(CompiledDefinition):
 
     def _template(self, step: StepName) -> tuple[CompiledDefinition, StepName]:
         added = self._added[step]
-        if (template := self._templates.get(added.template.version)) is None:
-            assert added.template.source is not None
-            template = self._templates[added.template.version] = self._compile(added.template.source)
-        return template, added.template_step
+        assert added.template.source is not None
+        return self._compile(added.template.source), added.template_step
