@@ -73,7 +73,6 @@ async def embedded(
         InvalidParticipantError: A service, the name or an interceptor is invalid.
         UnsupportedRuntimeError: gevent or eventlet has patched threads.
     """
-    _refuse_eager_tasks()
     node = _new_node(url, services, name, settings, threads, interceptors)
     client = _Client(node)
     await node.start(client, relay and partial(relay, client=client))
@@ -205,16 +204,6 @@ def _new_node(
     return Node(
         Options(url=url, services=services, name=name, settings=settings, threads=threads, interceptors=interceptors)
     )
-
-
-def _refuse_eager_tasks() -> None:
-    """The engine registers a task after creating it. An eager task may have ended by then, and its saga would hang."""
-    factory = asyncio.get_running_loop().get_task_factory()
-    if factory is not None and factory is getattr(asyncio, "eager_task_factory", None):  # new in Python 3.12
-        raise EmbeddedError(
-            "amends.embedded() cannot run on an event loop with asyncio.eager_task_factory: keep the default task "
-            "factory, or use embedded_sync(), which has a loop of its own"
-        )
 
 
 def _refuse_running_loop() -> None:

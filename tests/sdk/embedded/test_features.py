@@ -69,6 +69,21 @@ async def test_declared_and_client_driven_sagas_run_on_an_encrypted_ledger(url, 
         await client.get("no")
 
 
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="eager tasks need Python 3.12")
+async def test_sagas_run_on_a_loop_with_eager_tasks(url):
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(asyncio.eager_task_factory)
+    try:
+        async with asyncio.timeout(BOUND.total_seconds()), amends.embedded(url, services=SERVICES) as client:
+            assert isinstance(await client.run(buy, Order("declined"), saga_id="no"), Compensated)
+            async with client.open("driven") as saga:
+                await saga.call("reserve", reserve, Order())
+                await saga.abort()
+    finally:
+        loop.set_task_factory(None)
+    assert calls == ["reserve no", "release no", "reserve driven", "release driven"]
+
+
 async def test_effect_of_a_client_is_compensated_by_a_local_step(url):
     async with amends.embedded(url, services=[mail]) as client, client.open("effect") as saga:
         async with saga.effect("print", compensation=notify(Order()), by_key=True) as effect:

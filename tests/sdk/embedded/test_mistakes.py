@@ -48,18 +48,6 @@ async def test_bad_url(bad, advice):
     assert "hunter2" not in str(refused.value)
 
 
-async def test_eager_task_factory(tmp_path, monkeypatch):
-    if sys.version_info < (3, 12):
-        monkeypatch.setattr(asyncio, "eager_task_factory", lambda *_: None, raising=False)
-    loop = asyncio.get_running_loop()
-    loop.set_task_factory(asyncio.eager_task_factory)
-    try:
-        with pytest.raises(EmbeddedError, match="keep the default task factory"):
-            await start(f"sqlite:///{tmp_path}/sagas.db", services=SERVICES)
-    finally:
-        loop.set_task_factory(None)
-
-
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [

@@ -217,7 +217,9 @@ class Supervisor:
             admission.queued_us = queued_us(stored, adopted.at.now, context.uptime)
             self.probation.adopted(stored)
         work = self._supervise(saga.id, self._register(stored, definition, admission), adopted, effects or ())
-        self._tasks[saga.id] = asyncio.create_task(work, name=f"saga {saga.id}")
+        task = asyncio.create_task(work, name=f"saga {saga.id}")
+        if not task.done():  # An application's `asyncio.eager_task_factory` may have run it to its end.
+            self._tasks[saga.id] = task
         return reservation.quotas
 
     async def stop(self, grace_s: float) -> None:
