@@ -35,7 +35,7 @@ from amends_coordinator.ports.engine import (
     StartRequest,
     StoppingError,
 )
-from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, UnreadableSagaError
 from amends_coordinator.ports.ledger.defaults import Registrant
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Relatives:
             return AttemptResult(outcome=Outcome.REJECTED_SEALED, status_code=code, reason=reason, message=message)
         except (BuilderUnavailableError, StoppingError) as error:
             return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(str(error)))
-        except _TEMPORARY as error:
+        except (*_TEMPORARY, NodeFencedError) as error:  # A fenced node stops when it writes this result.
             return AttemptResult(outcome=Outcome.UNKNOWN, message=clean_text(str(error)))
 
     async def _call(self, parent: Saga, call: Intent) -> AttemptResult:

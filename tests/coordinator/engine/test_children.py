@@ -10,7 +10,7 @@ from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.states import ACTION, IntentState, Resolution, SagaState
 from amends_coordinator.core.tracing import attempt_span_id, trace_of
 from amends_coordinator.ports.engine import StartRequest
-from amends_coordinator.ports.ledger import LedgerUnavailableError
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.coordinator.engine.test_cluster import ACTOR, in_cluster, takes
@@ -212,6 +212,24 @@ async def test_handler_is_called_once_although_its_node_dies_first(cluster):
     await asyncio.sleep(600)
     assert [call.key for call in second.participants.calls] == ["s~kid~dead-letter-1/on_dead_letter/action"]
     assert (cluster.saga("s~kid").state, cluster.saga("s~kid").due_time) == (SagaState.COMPENSATION_FAILED, None)
+
+
+@in_cluster
+async def test_node_that_is_fenced_as_it_starts_a_child_reports_no_driver_failure(cluster):
+    """S7."""
+    first = await cluster.add(takes(1))
+    await cluster.add()
+    await start(first)
+
+    async def fenced_meanwhile(_):
+        first.ledger.is_down = True
+        await asyncio.sleep(20)
+        raise NodeFencedError("injected")
+
+    first.ledger.start = fenced_meanwhile
+    await asyncio.sleep(30)
+    assert cluster.saga().state is COMMITTED
+    assert first.telemetry.failures == []
 
 
 @pytest.mark.parametrize("child_state", [COMMITTED, COMPENSATED])
