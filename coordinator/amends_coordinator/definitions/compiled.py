@@ -115,11 +115,10 @@ class CompiledDefinition:
         self._literal_bytes = sum(size.literal_bytes * count for size, count in uses)
         self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
-        reads = response_reads(definition)
-        self._response_reads = _ByCall(
-            ((step, ACTION), tuple(find_path(scope.steps[step].response, path) for path in reads.get(step, ())))
-            for step in self.plan.by_name
-        )
+        self._response_reads = {
+            step: tuple(find_path(scope.steps[StepName(step)].response, path) for path in paths)
+            for step, paths in response_reads(definition).items()
+        }
         self._input_sleeps = {
             StepName(step.name): time_source(step).input
             for step in definition.steps
@@ -136,8 +135,8 @@ class CompiledDefinition:
         return self.schema
 
     def response_reads(self, step: StepName) -> tuple[Path, ...]:
-        """Return the fields of a step's response that bindings and conditions read."""
-        return self._response_reads[step, ACTION]
+        """Return the fields of a step's response that bindings and conditions read. A builder's call has none."""
+        return self._response_reads.get(declared_name(step), ())
 
     def request_template(self, step: StepName, direction: Direction) -> pb.MessageTemplate:
         """Return how a call's request is built. The caller must not change it."""
