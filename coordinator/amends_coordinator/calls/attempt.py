@@ -17,7 +17,7 @@ from msgspec import structs
 
 from amends._shared import headers
 from amends._shared.batching import StreamEndedError
-from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify, succeeded
+from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.core.text import clean_text
@@ -215,7 +215,7 @@ def _ok_answer(
     if not request.parses(response):
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
     if not (trailers or request.barrier.row_in_doubt):
-        return succeeded(response, instances)
+        return AttemptResult(outcome=SUCCEEDED, status_code="OK", response=response, instances=instances)
     abort_reason, by_key = None, _by_key(trailers)
     if (raw := by_key.get(headers.ABORT)) is not None:
         data = raw if isinstance(raw, bytes) else raw.encode()

@@ -28,7 +28,7 @@ CHECKED_SUFFIX = ".checked"
 """Ends the id of an instance whose every OK counts as if it had `CHECKED_TRAILER`."""
 
 
-@dataclass(frozen=True, kw_only=True)  # exported by amends.testing: `dataclasses.replace` must work
+@dataclass(frozen=True, slots=True, kw_only=True)  # exported by amends.testing: `dataclasses.replace` must work
 class AttemptResult:
     """The result of one attempt.
 
@@ -73,13 +73,6 @@ class AttemptResult:
     others_answered: bool = field(default=False, compare=False)
     queued_us: int = field(default=0, compare=False)
     child: ChildFacts | None = field(default=None, compare=False)
-
-
-def succeeded(response: bytes, instances: tuple[str, ...]) -> AttemptResult:
-    """Return a plain success. Its other fields read the class's defaults, because `__init__` is slow to set them."""
-    result = object.__new__(AttemptResult)
-    vars(result).update(outcome=Outcome.SUCCEEDED, status_code="OK", response=response, instances=instances)
-    return result
 
 
 def classify(status_code: str, trailers: Mapping[str, str | bytes], *, parses: bool) -> Outcome:
