@@ -148,5 +148,5 @@ def test_gevent_is_refused_at_once(terminal, options, patched):
 
 
 def test_missing_extra(terminal):
-    program = "import sys, amends; sys.modules['structlog'] = None; amends.embedded_sync('sqlite:///a.db')"
+    program = "import sys, amends; sys.modules['sqlalchemy'] = None; amends.embedded_sync('sqlite:///a.db')"
     assert "amends[coordinator]" in terminal.run(f'python -c "{program}"', 1).splitlines()[-1]
