@@ -29,8 +29,8 @@ RECORD = Path(__file__).with_name("recorded_cost.json")
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 MARGIN = 0.1
 """How far a count of bytecodes may exceed its record. Runs on an idle machine differ by about 2%."""
-TRAFFIC_MARGIN = 0.5
-"""The same for statements and messages, which depend more on how sagas fall into batches."""
+TRAFFIC_MARGIN = 1.0
+"""How many more statements or messages a saga may need. Batches share them, so a small count can double by chance."""
 WAVES = 4
 """Each round starts this many groups of sagas, one after the other."""
 LAYER = re.compile(r"/(amends_coordinator|sdk/amends)/(\w+)[\w/]*\.py$")
@@ -131,7 +131,7 @@ def excesses(figures: Mapping[str, float], recorded: Mapping[str, float]) -> lis
     return [
         f"{name} is {figures[name]}, and {value} is recorded"
         for name, value in recorded.items()
-        if figures.get(name, 0) > value * (1 + (MARGIN if name.endswith("bytecodes") else TRAFFIC_MARGIN))
+        if figures.get(name, 0) > value + (value * MARGIN if name.endswith("bytecodes") else TRAFFIC_MARGIN)
     ]
 
 
