@@ -6,6 +6,7 @@ from functools import cached_property
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core import decide
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
@@ -76,6 +77,27 @@ def test_index_of_a_parent_equals_a_rebuilt_one_after_every_transition(seeds):
     """S12: also for fan-outs of children."""
     for seed in seeds:
         check_history(seed, has_children=True)
+
+
+@pytest.mark.parametrize("has_children", [False, True])
+def test_due_time_is_the_same_once_new_calls_are_indexed(has_children, monkeypatch):
+    """L1: `_due_time` computes a new call's deadline itself, and must agree with the index."""
+    due_time, compared = decide._due_time, []
+
+    def checked(draft):
+        _, new_calls = draft.timers_and_new_calls()
+        before = due_time(draft)
+        if new_calls:
+            assert draft.index.timers.lists  # Reading the index adds the new calls to it.
+            assert not draft.timers_and_new_calls()[1]
+            compared.append((before, due_time(draft)))
+        return before
+
+    monkeypatch.setattr(decide, "_due_time", checked)
+    for seed in range(4):
+        list(History(seed, has_children=has_children))
+    assert compared
+    assert [pair for pair in compared if pair[0] != pair[1]] == []
 
 
 def test_every_version_of_a_layered_map_equals_a_dict():
