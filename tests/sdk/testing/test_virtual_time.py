@@ -16,7 +16,7 @@ import pytest
 from amends.testing import StuckError, VirtualLoop, WrongLoopError, held, run
 from amends.testing._runtime import external_work
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.version_matrix]
 
 
 def now_s() -> float:
@@ -175,6 +175,23 @@ def test_busy_loop_is_reported() -> None:
 
     with pytest.raises(StuckError, match="was paused"):
         run(main, patience_s=0.05)
+
+
+def test_clock_does_not_jump_to_the_timeout_of_the_executors_shutdown():
+    loops = []
+
+    class SlowPool(ThreadPoolExecutor):
+        def shutdown(self, *arguments, **options):
+            time.sleep(0.05)
+            super().shutdown(*arguments, **options)
+
+    async def main():
+        loops.append(asyncio.get_running_loop())
+        loops[0].set_default_executor(SlowPool())
+        await asyncio.sleep(1)
+
+    run(main)
+    assert loops[0].time() == 1
 
 
 def test_deadlock_is_reported() -> None:

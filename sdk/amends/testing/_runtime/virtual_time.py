@@ -219,6 +219,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().set_default_executor(executor)
         self._has_default_executor = True
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ARG002, ASYNC109
+        """Ignore the timeout that Python 3.12 and later pass, because the virtual clock would jump to it."""
+        await super().shutdown_default_executor()
+
     def add_reader(self, fd: FileDescriptorLike, callback: Callable[[Unpack[Args]], Any], *args: *Args) -> None:
         """Watch a descriptor, and record whether it is gRPC's."""
         super().add_reader(fd, callback, *args)
