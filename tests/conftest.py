@@ -24,6 +24,9 @@ pytest_plugins = ("amends.testing.plugin",)
 SMALL_PRODUCT = 6
 """A `sampled` test with at most this many cases keeps them all."""
 
+GC_THRESHOLD = 50_000
+"""Allocations between two collections. Most of a test's objects are freed by then, and need no scan."""
+
 TIERS = {"fast": "not slow", "slow": "slow and not exhaustive", "exhaustive": "exhaustive"}
 """The marker expression of each `--tier`. Every test is in exactly one."""
 
@@ -99,14 +102,15 @@ def _mark_products(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> list[pytest.Item] | None:
-    """Leave out another tier's matrix before it is deselected, because listing its cases runs sagas in every worker."""
+    """Leave out another tier's test before every worker lists its cases. Listing a fault matrix even runs sagas."""
     if not (type(obj) is FunctionType and (tier := _tier(collector.config))):  # isinstance would wake a lazy proxy
         return None
     marks = {mark.name for mark in (*getattr(obj, "pytestmark", ()), *collector.iter_markers())}
-    if "fault_matrix" not in marks or marks & {"repeat_tier", "sampled"}:
-        return None  # With those markers, a case's tier is known only after collection.
     own = next((name for name in ("exhaustive", "slow") if name in marks), "fast")
-    return None if own == tier else []
+    if "fault_matrix" in marks and not marks & {"repeat_tier", "sampled"}:
+        return None if own == tier else []
+    order = list(TIERS)
+    return [] if order.index(own) > order.index(tier) else None  # A single case may be in a later tier than its test.
 
 
 def _tier(config: pytest.Config) -> str | None:
@@ -165,6 +169,6 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 def pytest_collection_finish() -> None:
     """Exclude the collected tests from garbage collection. Scanning them stalls the event loop of timed tests."""
-    gc.collect()
     gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
     gc.enable()

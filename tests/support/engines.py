@@ -1,11 +1,32 @@
-"""Closes the SQLAlchemy engines of tests, with all their connections."""
+"""Creates the SQLite files of tests, and closes their SQLAlchemy engines with all connections."""
 
 from __future__ import annotations
 
-from sqlalchemy import Engine, QueuePool
+import tempfile
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+
+from sqlalchemy import Engine, QueuePool, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from tests.support.waiting import eventually
+
+
+def sqlite_file(path: Path, create_tables: Callable[[Engine], None]) -> str:
+    """Return the URL of a new SQLite file with empty tables. It is a copy, because each CREATE waits for the disk."""
+    path.write_bytes(_template(create_tables))
+    return f"sqlite:///{path}"
+
+
+@cache
+def _template(create_tables: Callable[[Engine], None]) -> bytes:
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "template.sqlite3"
+        engine = create_engine(f"sqlite:///{path}")
+        create_tables(engine)
+        engine.dispose()
+        return path.read_bytes()
 
 
 async def closed(engine: Engine | AsyncEngine) -> None:

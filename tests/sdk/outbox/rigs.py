@@ -18,7 +18,7 @@ from amends import outbox
 from amends.outbox.tables import OUTBOX
 from tests.support.combinations import combinations
 from tests.support.django_app import django_database
-from tests.support.engines import closed
+from tests.support.engines import closed, sqlite_file
 from tests.support.waiting import eventually_blocking
 
 if TYPE_CHECKING:
@@ -125,9 +125,10 @@ class Rig:
 async def rig_for(request: pytest.FixtureRequest, folder: Path) -> AsyncGenerator[Rig]:
     """A rig with an empty outbox. The PostgreSQL server starts only if a test needs it."""
     database, _, kind = str(request.param).partition("-")
-    url = (
-        f"sqlite:///{folder / 'participant.db'}" if database == "sqlite" else request.getfixturevalue("shared_database")
-    )
+    if database == "sqlite":
+        url = sqlite_file(folder / "participant.db", outbox.TABLES.create_all)
+    else:
+        url = request.getfixturevalue("shared_database")
     rig = Rig(url, threaded=kind != "async")
     async with django_database(url) if kind == "django" else nullcontext() as rig.alias:
         connection_created.connect(rig.watch_django)

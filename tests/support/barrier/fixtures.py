@@ -11,6 +11,7 @@ from sqlalchemy import create_engine, text
 
 from tests.support.barrier.stage import Rig, Stage, make_tables, rig_at, staged
 from tests.support.combinations import combinations
+from tests.support.engines import sqlite_file
 from tests.support.postgres import PostgresServer
 
 RIGS = combinations(
@@ -42,11 +43,7 @@ def empty_postgres(barred_postgres: str) -> Iterator[str]:
 @pytest.fixture
 def sqlite_url(tmp_path: Path) -> str:
     """The URL of a file with the tables."""
-    url = f"sqlite:///{tmp_path / 'barred.sqlite3'}"
-    engine = create_engine(url)
-    make_tables(engine)
-    engine.dispose()
-    return url
+    return sqlite_file(tmp_path / "barred.sqlite3", make_tables)
 
 
 @pytest_asyncio.fixture(params=RIGS)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 import pytest
+import pytest_asyncio
 from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.wrappers_pb2 import BytesValue
@@ -23,17 +24,18 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.asyncio(loop_scope="module")]
 
 HEADERS_LIMIT_BYTES = 8_192
 LIMIT_BYTES = 32_768
 NASTY = "é\0\x1b[31m" * 100
 
 
-@pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[InProcessCoordinator]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[InProcessCoordinator]:
     """A coordinator with small limits. Teardown checks that it still works and stored no refused request."""
-    async with in_process_coordinator(tmp_path, payload_limit_bytes=LIMIT_BYTES, stop_grace_s=0.1) as coordinator:
+    folder = tmp_path_factory.mktemp("served")
+    async with in_process_coordinator(folder, payload_limit_bytes=LIMIT_BYTES, stop_grace_s=0.1) as coordinator:
         await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
         yield coordinator
         assert not (await coordinator.sagas.ListSagas(pb.ListSagasRequest())).sagas
