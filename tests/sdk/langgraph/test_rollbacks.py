@@ -269,5 +269,5 @@ async def test_start_after_a_rollback_is_safe_to_repeat(shop):
     graph = checkout(shop.saver, pays, ships)
     with patch.object(invocation.Invocation, "invoke", side_effect=ConnectionError), pytest.raises(ConnectionError):
         await shop.run(graph, {"item": "cup"}, saga_id="t")
-    runs = [await shop.run(graph, {"item": "cup"}, saga_id="t") for _ in range(2)]
+    runs = await asyncio.gather(*(shop.run(graph, {"item": "cup"}, saga_id="t") for _ in range(2)))
     assert ({run.status for run in runs}, shop.names("t")) == ({"committed"}, ["charge", "cup"])

@@ -11,6 +11,7 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, Overwrite, RetryPolicy, interrupt
 
+from amends.langgraph._resumes import lease
 from amends.langgraph._tasks.run_state import PASSED_NOTE
 from tests.sdk.langgraph.nodes import asks, buys
 from tests.sdk.langgraph.test_state import Loose, chain
@@ -158,7 +159,8 @@ async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop)
 @pytest.mark.usefixtures("slow_writes")
 @pytest.mark.parametrize("ends", ["before", "after"])
 @pytest.mark.parametrize("in_subgraph", [False, True])
-async def test_turn_after_a_double_start_continues_the_committed_state(shop, ends, in_subgraph):
+async def test_turn_after_a_double_start_continues_the_committed_state(shop, ends, in_subgraph, monkeypatch):
+    monkeypatch.setattr(lease, "LEASE_S", 0)
     both, released, replies = asyncio.Barrier(2), asyncio.Event(), iter(["late", "first", "second"])
 
     async def thinks(_):

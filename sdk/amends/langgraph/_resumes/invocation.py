@@ -160,7 +160,9 @@ class Invocation:
         if run_id is not None and owner != self._saga_id and str(run_id) == recorded(latest, "run_id"):
             raise GraphRunError("LangGraph would ignore the input of a run with the last one's run_id; use a new one")
         waiting = await self._leftovers(owner) if latest is not None and owner != self._saga_id else []
-        if waiting and not (owner and await self._has_rolled_back(client, owner)):
+        if not waiting or await thread.inputs():  # an equal start may have begun meanwhile, and have its own joins
+            return
+        if not (owner and await self._has_rolled_back(client, owner)):
             raise GraphRunError(
                 f"an earlier run on thread {thread.id!r} has left a join or a deferred node waiting "
                 f"({', '.join(waiting)}), which this saga would inherit; use a new thread_id"
@@ -212,10 +214,7 @@ class Invocation:
         A plain answer is for the question that waits before that. If no call has returned that question, the answer is
         for an earlier one, and its first call has failed.
         """
-
-        async def saga_is_open() -> bool:
-            return is_open(await client.get(self._saga_id))
-
+        saga_is_open = partial(self._is_open, client)
         resume = None if self._starts or self._input is None else self._input.resume
         if resume is not None:
             try:
@@ -230,11 +229,21 @@ class Invocation:
         async with self._turn.take(saga_is_open, wait):
             if not self._turn.is_start:
                 self._own = await self.thread.latest_of(self._saga_id)
+            elif self._turn.waited:
+                await self.inspect(client)  # another saga may have taken the thread
             if resume is not None and self._turn.overlapped:
                 await self._check_first(_answers_by_id(resume, self._shown))  # the saga may have ended
             yield
         if self._returning is not None:  # as late as possible, because nothing shows whether a killed call has returned
             await self.thread.note(RETURNED_NOTE, str(self._returning), list(self._returning))
+
+    async def _is_open(self, client: SagaClient) -> bool:
+        try:
+            return is_open(await client.get(self._saga_id))
+        except SagaNotFoundError:
+            if not self.is_new:
+                raise
+            return True  # the start that holds the lease has not created it yet
 
     async def returns(self, state: StateSnapshot) -> tuple[Interrupt, ...]:
         """Return the questions of a pause that the caller is about to get. No earlier resume can be meant for it."""

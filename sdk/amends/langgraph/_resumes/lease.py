@@ -1,9 +1,11 @@
 """A lease that lets one run of a saga proceed at a time, in any number of processes.
 
 Two overlapping runs would each miss the other's answers and overwrite its updates. A checkpointer has no lock, but it
-keeps the first write of a note. So each run claims the next turn number, and renews its lease until it ends. A start
-has no checkpoint for a note yet, so its input checkpoint is the claim of turn 0. If two starts both write one, or a run
-stalls and loses its lease, the `Records` still prevent a false commit.
+keeps the first write of a note. So each run claims the next turn number, and renews its lease until it ends.
+
+The notes are kept with the checkpoint of the saga's input. Until that exists, starts claim turns on a `StartMark`
+instead. The winner writes the input checkpoint, which is its claim of turn 0, and the other starts then wait for that
+turn. If a run stalls and loses its lease, the `Records` still prevent a false commit.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
     from datetime import timedelta
 
-    from amends.langgraph._thread.checkpoints import Thread
+    from amends.langgraph._thread.checkpoints import StartMark, Thread
 
 TURN_NOTE, RELEASE_NOTE = "amends_turn", "amends_release"
 """Each has a turn and its run. The first adds the time of a renewal, and the second whether the graph was invoked."""
@@ -37,18 +39,15 @@ class Turn:
 
     Attributes:
         invoked: Whether this run has invoked the graph.
+        is_start: Whether the thread had no input checkpoint of the saga when this run got the lease.
+        waited: Whether another run held the lease first.
         overlapped: Whether another run has invoked the graph, or the saga has ended, during the wait.
     """
 
     def __init__(self, thread: Thread) -> None:
-        self.invoked = self.overlapped = False
+        self.invoked = self.is_start = self.waited = self.overlapped = False
         self._thread, self._run = thread, uuid4().hex
-        self._claim: tuple[int, str] | None = None
-
-    @property
-    def is_start(self) -> bool:
-        """Whether the thread had no input checkpoint of the saga."""
-        return self._claim == START
+        self._claims: dict[Thread | StartMark, tuple[int, str]] = {}
 
     @asynccontextmanager
     async def take(self, is_open: Callable[[], Awaitable[bool]], wait: timedelta | None) -> AsyncGenerator[None]:
@@ -64,38 +63,52 @@ class Turn:
             await asyncio.shield(self._release())
 
     async def _acquire(self, is_open: Callable[[], Awaitable[bool]], deadline: float) -> bool:
-        if not (inputs := await self._thread.inputs()):
-            self._claim = START
-            return True
-        started: list[Any] = [*START, datetime.fromisoformat(inputs[-1].checkpoint["ts"]).timestamp()]
         waited_for, polls = set[int](), count()
         while True:
-            turn, holder, renewed = max([started, *await self._thread.notes(TURN_NOTE)])
-            releases = await self._thread.notes(RELEASE_NOTE)
+            inputs = await self._thread.inputs()
+            place = self._thread if inputs else self._thread.start_mark
+            began = datetime.fromisoformat(inputs[-1].checkpoint["ts"]).timestamp() if inputs else -math.inf
+            started: list[Any] = [*START, began]
+            turn, holder, renewed = max([started, *await place.notes(TURN_NOTE)])
+            releases = await place.notes(RELEASE_NOTE)
             if holder == self._run:
                 self.overlapped = any(invoked and number in waited_for for number, _, invoked in releases)
+                self.is_start = not inputs
                 return True
             if [turn, holder] in (each[:2] for each in releases) or abs(time.time() - renewed) > LEASE_S:
-                self._claim = (turn + 1, self._run)
-                await self._thread.note(TURN_NOTE, str(turn + 1), [*self._claim, time.time()])
+                self._claims[place] = (turn + 1, self._run)
+                try:
+                    await place.note(TURN_NOTE, str(turn + 1), [*self._claims[place], time.time()])
+                except Exception:
+                    if inputs:
+                        raise
+                    self.is_start = True  # the write of the input decides whether a failing checkpointer ends the saga
+                    return True
             elif (poll := next(polls)) % POLLS_PER_SAGA_READ == 0 and not await is_open():
-                self.overlapped = poll > 0 or self._claim is not None
+                self.overlapped = poll > 0 or bool(self._claims)
                 return False
             elif time.monotonic() >= deadline:
                 raise WaitTimeoutError("another run_graph call of this saga is still running; call again later")
             else:
+                self.waited = True
                 waited_for.add(turn)
                 await asyncio.sleep(POLL_S)
             waited_for.add(turn + 1)
 
+    async def _held(self) -> dict[Thread | StartMark, tuple[int, str]]:
+        """Return this run's claims, with turn 0 once it has stored the input."""
+        has_input = self.is_start and self.invoked and await self._thread.inputs()
+        return {self._thread: START, **self._claims} if has_input else self._claims
+
     async def _renew(self) -> None:
-        while self._claim is not None:
+        while True:
             await asyncio.sleep(RENEW_S)
             with suppress(Exception):  # the next renewal may succeed
-                await self._thread.note(TURN_NOTE, uuid4().hex, [*self._claim, time.time()])
+                for place, claim in (await self._held()).items():
+                    await place.note(TURN_NOTE, uuid4().hex, [*claim, time.time()])
 
     async def _release(self) -> None:
-        """Release the last claim. That has no effect if another run has won its turn."""
+        """Release the last claims. That has no effect if another run has won their turns."""
         with suppress(Exception):  # the lease then expires
-            if self._claim is not None and (not self.is_start or (self.invoked and await self._thread.inputs())):
-                await self._thread.note(RELEASE_NOTE, self._run, [*self._claim, self.invoked])
+            for place, claim in (await self._held()).items():
+                await place.note(RELEASE_NOTE, self._run, [*claim, self.invoked])

@@ -54,6 +54,7 @@ class Thread:
         self._parents: dict[tuple[str, str | None], str | None] = {}
         """The parent of each superstep's checkpoint that `unknown_nodes` has loaded, by namespace and id."""
         self._end_namespace = f"amends_end:{uuid5(NAMESPACE_OID, saga_id)}"
+        self.start_mark = StartMark(self, f"amends_start:{uuid5(NAMESPACE_OID, saga_id)}")
 
     def at(self, checkpoint_id: str | None = None, namespace: str = "") -> RunnableConfig:
         """Return the config of a checkpoint. The default is the root graph's latest."""
@@ -192,7 +193,7 @@ class Thread:
         return await anext((each async for each in self.lineage() if SAGA_KEY in each.metadata), None)
 
     async def inputs(self) -> list[CheckpointTuple]:
-        """Return the checkpoints of the saga's input, oldest first. Concurrent starts each write one."""
+        """Return the checkpoints of the saga's input, oldest first. Starts that overlap each write one."""
         found = self.saver.alist(self.at(), filter={SAGA_KEY: self._saga_id, "source": "input"})
         return [each async for each in found][::-1]
 
@@ -201,21 +202,49 @@ class Thread:
         self._input = place = self._input or next((each.config for each in await self.inputs()), None)
         if place is None:
             raise GraphRunError(f"thread {self.id!r} has no checkpoint of the saga's input")
-        await self.saver.aput_writes(place, [(kind, value)], str(uuid5(NAMESPACE_OID, f"{kind} {key}")))
+        await self.saver.aput_writes(place, [(kind, value)], _task_id(kind, key))
 
     async def notes(self, kind: str) -> list[Any]:
         writes = (write for each in await self.inputs() for write in each.pending_writes or ())
         return [value for _, channel, value in writes if channel == kind]
 
-    async def mark_end(self) -> None:
-        """Record that a run has ended the graph. The mark is an empty checkpoint in a namespace that no graph has."""
+    async def mark(self, namespace: str) -> RunnableConfig:
+        """Store an empty checkpoint in a namespace that no graph has. Safe to repeat."""
         mark = empty_checkpoint()
         mark["id"] = str(UUID(int=0))  # it is never the thread's latest checkpoint
-        await self.saver.aput(self.at(None, self._end_namespace), mark, {"source": "fork", "step": -1}, {})
+        await self.saver.aput(self.at(None, namespace), mark, {"source": "fork", "step": -1}, {})
+        return self.at(mark["id"], namespace)
+
+    async def mark_end(self) -> None:
+        """Record that a run has ended the graph."""
+        await self.mark(self._end_namespace)
 
     async def has_end_mark(self) -> bool:
         """Unlike `notes`, this does not get slower with each step."""
         return await self.get(self._end_namespace) is not None
+
+
+class StartMark:
+    """An empty checkpoint that keeps the notes of a saga's starts until its input has a checkpoint."""
+
+    def __init__(self, thread: Thread, namespace: str) -> None:
+        self._thread, self._namespace = thread, namespace
+        self._place: RunnableConfig | None = None
+
+    async def note(self, kind: str, key: str, value: object) -> None:
+        """As `Thread.note`."""
+        self._place = place = self._place or await self._thread.mark(self._namespace)
+        await self._thread.saver.aput_writes(place, [(kind, value)], _task_id(kind, key))
+
+    async def notes(self, kind: str) -> list[Any]:
+        if (mark := await self._thread.get(self._namespace)) is None:
+            return []
+        self._place = mark.config
+        return [value for _, channel, value in mark.pending_writes or () if channel == kind]
+
+
+def _task_id(kind: str, key: str) -> str:
+    return str(uuid5(NAMESPACE_OID, f"{kind} {key}"))
 
 
 def _declares_class(annotation: object) -> bool:
