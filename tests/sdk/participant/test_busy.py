@@ -116,7 +116,7 @@ async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
         end = await client.run(saga_of(pivot=pay), Job(1), wait_timeout=timedelta(seconds=BOUND_S))
     assert (len(runs), end.unproven) == (1, False)
     assert end.reason == "DECLINED" if declines else isinstance(end, Committed)
-    assert caplog.text.count("set timeout=") == 1
+    assert caplog.text.count("set timeout=") == caplog.text.count("s left when the handler started") == 1
     assert "was refused" not in caplog.text
 
 

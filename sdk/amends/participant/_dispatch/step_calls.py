@@ -212,8 +212,9 @@ class StepCalls:
         if call.method.name not in self._slow_methods:
             self._slow_methods.add(call.method.name)
             log.warning(
-                "the handler of %s used up its timeout of %g s%s. If it needs longer, set timeout= on its Service or "
-                "its step in the saga. If it waits for a pool, set concurrency=. This is logged once",
+                "the handler of %s used up its timeout, which had %g s left when the handler started%s. If it needs "
+                "longer, set timeout= on its Service or its step in the saga. If it waits for a pool, set "
+                "concurrency=. This is logged once",
                 call.method.name,
                 float(f"{timeout_s:.2g}"),
                 _log_suffix(step),
