@@ -455,7 +455,7 @@ def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tupl
         if cause := tls_cause(text, secure=secure):
             return "NO_COORDINATOR", f"no coordinator answers at {target}; {cause}"
         if target.startswith("unix:"):
-            return "NO_COORDINATOR", f"no coordinator answers at {target}; start the application that embeds it"
+            return "NO_COORDINATOR", f"no coordinator answers at {target}; the application that embeds it is down"
         return "NO_COORDINATOR", f"no coordinator answers at {target}; start one with `amends dev` or check the address"
     if code is StatusCode.DEADLINE_EXCEEDED:
         return "NO_ANSWER", f"the coordinator at {target} did not answer in time"

@@ -138,6 +138,8 @@ class _Client(SagaClient):
         super()._connect()
         transport = super()._connection()
         transport.notices.cli_address = self._node.cli_address
+        warn = transport.notices.on_outage  # The API stops before this client closes, which is no outage.
+        transport.notices.on_outage = lambda error: None if self._node.is_stopping else warn(error)
         transport.batcher.min_in_flight = sys.maxsize  # A direct start is cheaper than a batched one.
         stub: Any = transport.sagas
         stub.StartSaga = partial(self._start_directly, stub.StartSaga)

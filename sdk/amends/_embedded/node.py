@@ -113,6 +113,11 @@ class Node:
         """Whether the node belongs to a parent process."""
         return os.getpid() != self._pid
 
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the application has asked the node to stop."""
+        return self._stop_requested.is_set()
+
     def check_usable(self) -> None:
         """Raise `EmbeddedError` if no call can reach the coordinator any more."""
         if self.inherited:

@@ -16,11 +16,13 @@ from typer.testing import CliRunner
 
 import amends
 from amends import Committed, Compensated, Saga, SagaClient, Service, SyncSagaClient, barrier, outbox
+from amends._client.notices import Notices
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app
 from amends.v1.registry_service_pb2 import ParticipantInstance, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends_coordinator.node import Coordinator
 from points.v1.points_pb2 import GiveBackResponse, SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.sdk.embedded.shop import (
@@ -199,6 +201,24 @@ def test_handlers_of_the_sync_form_use_the_client(url):
     sagas.close()
     with pytest.raises(amends.ClientClosedError):
         sagas.get("from-loop")
+
+
+async def test_shutdown_ends_an_open_wait_without_a_warning(url, caplog, monkeypatch):
+    """The wait retries between the API's stop and the client's, while the ledger closes."""
+    outages, stop, unavailable = [], Coordinator.stop, Notices.unavailable
+
+    async def stop_slowly(coordinator, grace_s):
+        await stop(coordinator, grace_s)
+        await eventually(lambda: outages, what="the wait finds no coordinator")
+
+    monkeypatch.setattr(Coordinator, "stop", stop_slowly)
+    monkeypatch.setattr(Notices, "unavailable", lambda notices, error: outages.append(unavailable(notices, error)))
+    async with amends.embedded(url, services=SERVICES) as client:
+        waiting = asyncio.create_task((await client.start(approve, Order())).wait())
+        await eventually(lambda: calls, what="the first step runs")
+    with pytest.raises(amends.ClientClosedError, match="started sagas keep running"):
+        await waiting
+    assert "trying again" not in caplog.text
 
 
 async def test_thread_needs_a_blocking_client_in_the_async_form(url):
