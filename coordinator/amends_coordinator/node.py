@@ -7,6 +7,7 @@ NOT_SERVING, refuse new requests, finish requests and participant calls within t
 from __future__ import annotations
 
 import asyncio
+import shlex
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -155,6 +156,11 @@ class Coordinator:
         await self._server.attach(self._api)
         where = {names.PORT: port} if self._embedding is None else {names.ADDRESS: self._embedding.api_address}
         _log.info(names.NODE_STARTED, **{names.NODE: self.node}, **where)
+        if self._settings.start_held:
+            address = [] if self._embedding is None else ["--coordinator", self._embedding.cli_address]
+            release = shlex.join(["amends", "hold", "release", "everything", *address])
+            repair = f"check the unfinished sagas, run `{release}`, and remove --start-held or AMENDS_START_HELD"
+            _log.warning(names.NODE_HELD, **{names.NODE: self.node, names.REPAIR: repair})
         return port
 
     async def run(self) -> None:

@@ -221,6 +221,13 @@ async def test_shutdown_ends_an_open_wait_without_a_warning(url, caplog, monkeyp
     assert "trying again" not in caplog.text
 
 
+async def test_held_start_logs_the_command_that_releases_it(url, caplog):
+    async with amends.embedded(url, settings={"start_held": True}):
+        (warning,) = (each for each in caplog.records if "placed a hold on everything" in each.getMessage())
+    assert warning.levelno == logging.WARNING
+    assert f"`amends hold release everything --coordinator {amends.embedded_address(url)}`" in warning.getMessage()
+
+
 async def test_thread_needs_a_blocking_client_in_the_async_form(url):
     async with amends.embedded(url, services=SERVICES) as client:
         with pytest.raises(amends.EmbeddedError, match=r"SyncSagaClient\(client\.target\)"):
