@@ -120,6 +120,12 @@ def test_warnings(step: str, warned_of: dict[str, str]) -> None:
     assert all(found[path].startswith(said) for path, said in warned_of.items())
 
 
+def test_pivot_with_a_lookup_is_told_what_to_declare() -> None:
+    (warning,) = shown(f"{BOOK} kind: STEP_KIND_PIVOT guarantee: GUARANTEE_KEY")[0].warnings
+    assert warning.description.startswith("Book has a lookup but declares no barrier")
+    assert "guarantee=Guarantee.BARRIER" in warning.description
+
+
 def test_field_sources() -> None:
     step = f"""
     name: "all" kind: STEP_KIND_READ_ONLY participant_input: "guest"

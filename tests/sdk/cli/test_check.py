@@ -34,8 +34,9 @@ ASSUMED = (
     " unproven. Declare it with guarantee=Guarantee.KEY on the step or option (amends.v1.step).guarantee on the method"
 )
 UNSEALED = (
-    "steps[1].guarantee (step pay): Pay has neither a barrier nor a sealing lookup, so an operator must resolve"
-    " an unknown outcome; serve it with the barrier (GUARANTEE_BARRIER), ideally with a lookup"
+    "steps[1].guarantee (step pay): Pay has neither a barrier nor a lookup, so an operator must resolve"
+    " an unknown outcome; serve it with the barrier, ideally with a lookup, and declare GUARANTEE_BARRIER"
+    " (in Python, guarantee=Guarantee.BARRIER)"
 )
 
 
