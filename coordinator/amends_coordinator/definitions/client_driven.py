@@ -151,7 +151,7 @@ def canonical_request(
     kind, parse = definition.request_parser(*call)
     wanted = kind.full_name
     if not has_type(kind, payload.TypeName(), payload.value, may_be_renamed=may_be_renamed):
-        raise PayloadError(f"expected a {wanted}, got {quote(payload.type_url)}", path=path)
+        raise PayloadError(f"expected {wanted}, got {quote(payload.type_url)}", path=path)
     try:
         message = parse(payload.value)
     except DecodeError as error:

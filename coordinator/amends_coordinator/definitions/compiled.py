@@ -190,7 +190,7 @@ class CompiledDefinition:
         """
         if not has_type(self._scope.input, type_name, value, may_be_renamed=not is_new):
             raise PayloadError(
-                f"definition {self.name} takes a {self.input_type}, not a {quote(type_name)}; send that type"
+                f"definition {self.name} takes {self.input_type}, not {quote(type_name)}; send that type"
             )
         try:
             parsed = self._parse_input(value)
@@ -260,7 +260,7 @@ class CompiledDefinition:
         wanted = self._types[StepName(step), ACTION].response
         value = with_removed_fields(wanted, stored or b"", value)
         if not has_type(wanted, type_name, value, may_be_renamed=is_declared):
-            raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
+            raise PayloadError(f"step {step} waits for {wanted.full_name}, not {quote(type_name)}", path="payload")
         try:
             parsed = message_class(wanted).FromString(value)
             gaps = complete(parsed, "payload", sender=sender, constrained=not self.plan.built_by)

@@ -179,7 +179,7 @@ def _form_notes(step: pb.Step, failure: str) -> Iterator[str]:
             timeout = readable(step.signal.timeout.ToMicroseconds())
             answer = " with exactly one answer" if step.signal.single_answer else ""
             then = "the saga continues without it" if step.signal.continue_on_timeout else failure
-            yield f"waits for a {step.signal.message_type} signal{answer}; after {timeout} {then}"
+            yield f"waits for the signal {step.signal.message_type}{answer}; after {timeout} {then}"
             if step.signal.HasField("rejected_if"):
                 yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
         case Form.SLEEP if step.HasField("sleep"):

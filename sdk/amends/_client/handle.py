@@ -278,7 +278,7 @@ def unpack(
         problem = f"is {payload.TypeName() or 'missing'}{advice}"
     except (DecodeError, errors.UnreadablePayloadError) as error:
         problem = f"cannot be parsed: {error}"
-    raise errors.UnreadableAnswerError(f"{subject} should be a {message.DESCRIPTOR.full_name}, but {problem}")
+    raise errors.UnreadableAnswerError(f"{subject} should be of type {message.DESCRIPTOR.full_name}, but {problem}")
 
 
 def _response_of(found: WaitSagaResponse, declared: type[Res]) -> Res:

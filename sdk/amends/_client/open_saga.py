@@ -103,7 +103,7 @@ class OpenSaga(DrivenSaga):
         """
         for name in cast("tuple[object, ...]", names):
             if not isinstance(name, str):
-                raise DefinitionError(f"keep takes step names, got a {type(name).__name__}; use keep(*names)")
+                raise DefinitionError(f"keep takes step names, got {type(name).__name__}; use keep(*names)")
         self._claims.claim(names)
 
     def detach(self) -> None:

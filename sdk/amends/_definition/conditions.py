@@ -74,7 +74,7 @@ def not_none(field: Value | None) -> Value:
     A type checker cannot see that `when=is_set(field)` guards a step.
     """
     if field is None or source_of(field) is None:
-        raise DefinitionError(f"not_none needs a reference, such as an input field, got a {type(field).__name__}")
+        raise DefinitionError(f"not_none needs a reference, such as an input field, got {type(field).__name__}")
     return field
 
 

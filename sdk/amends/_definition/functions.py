@@ -463,7 +463,7 @@ def check_barrier(what: str, given: object) -> None:
     is_factory = callable(given) and not str(getattr(given, "__module__", "")).startswith("amends.")
     if not (is_factory or given is False or isinstance(given, BarrierDatabase)):
         raise DefinitionError(
-            f"{what} must be a sessionmaker, an async_sessionmaker, amends.django.Database() or False, got a "
+            f"{what} must be a sessionmaker, an async_sessionmaker, amends.django.Database() or False, got "
             f"{type(given).__name__}"
         )
 

@@ -95,7 +95,7 @@ def check(method: object, options: SendOptions) -> None:
         raise TypeError(f"send() got an unexpected keyword argument {unknown[0]!r}")
     for name, expected in _TYPES.items():
         if given.get(name) is not None and not isinstance(given[name], expected):
-            raise TypeError(f"{name} must be a {expected.__name__}, got a {type(given[name]).__name__}")
+            raise TypeError(f"{name} must be a {expected.__name__}, got {type(given[name]).__name__}")
     _check_rejected(given.get("rejected"))
     _check_succeeded(given.get("succeeded"), given.get("rejected"))
     _check_sealed(given.get("sealed"))
@@ -128,7 +128,7 @@ def _check_keys(options: SendOptions) -> None:
 
 def _check_succeeded(succeeded: object, rejected: object) -> None:
     if not isinstance(succeeded, Collection | None):
-        raise TypeError(f"succeeded must be statuses such as {{202}}, got a {type(succeeded).__name__}")
+        raise TypeError(f"succeeded must be statuses such as {{202}}, got {type(succeeded).__name__}")
     for status in cast("Collection[object]", succeeded or ()):
         if not isinstance(status, int):
             raise TypeError(f"the statuses in succeeded must be integers, got {status!r}")
@@ -165,6 +165,6 @@ def _check_status(argument: str, status: object) -> None:
 
 def _check_predicate(argument: str, predicate: object, expected: str) -> None:
     if not callable(predicate):
-        raise TypeError(f"{argument} must be {expected}; got a {type(predicate).__name__}")
+        raise TypeError(f"{argument} must be {expected}; got {type(predicate).__name__}")
     if inspect.iscoroutinefunction(predicate):
         raise TypeError(f"{argument} must be a sync function; the response's body is already read")

@@ -243,7 +243,7 @@ def test_types_of_calls() -> None:
 
 def test_an_input_of_another_type_is_refused() -> None:
     of = compiled()
-    with pytest.raises(PayloadError, match=r"takes a definitions_test\.v1\.Trip, not a 'definitions_test\.v1\.Money'"):
+    with pytest.raises(PayloadError, match=r"takes definitions_test\.v1\.Trip, not 'definitions_test\.v1\.Money'"):
         of.canonical_input(f"{PACKAGE}.Money", b"")
     with pytest.raises(PayloadError, match=r"the bytes don't parse as definitions_test\.v1\.Trip"):
         of.canonical_input(f"{PACKAGE}.Trip", b"\xff")

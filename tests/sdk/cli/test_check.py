@@ -71,7 +71,7 @@ trip.on_compensated("sorry", Pay(booking_id=trip.id), participant="desk")
         == f"""\
 trip: fine, version {version}, 1 warning  (trips.py:trip)
   warning: {UNSEALED}
-  takes a definitions_test.v1.Trip; rolls back by itself if its point of no return isn't passed in 120 s
+  takes definitions_test.v1.Trip; rolls back by itself if its point of no return isn't passed in 120 s
   hold, compensatable, at once
     action       definitions_test.v1.LodgingService/Hold
                    guest = input.guest

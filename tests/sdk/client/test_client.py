@@ -149,9 +149,9 @@ async def test_start_sends_trace_context(client: SagaClient, coordinator: FakeCo
 
 async def test_invalid_start_is_not_sent(client: SagaClient, coordinator: FakeCoordinator) -> None:
     start = cast("Any", client.start)  # the checkers would refuse another input
-    with pytest.raises(WrongMessageError, match=r"must be a typed.v1.PlanTrip instance, got typed.v1.BookRequest"):
+    with pytest.raises(WrongMessageError, match=r"must be an instance of typed.v1.PlanTrip, got typed.v1.BookRequest"):
         await start(whole_saga(), BookRequest())
-    with pytest.raises(WrongMessageError, match=r"must be a typed.v1.PlanTrip instance, got dict"):
+    with pytest.raises(WrongMessageError, match=r"must be an instance of typed.v1.PlanTrip, got dict"):
         await start(whole_saga(), {})
     with pytest.raises(DefinitionError, match=r"isn't complete"):
         await client.start(Saga("trip", input=PlanTrip), PlanTrip())
@@ -256,7 +256,7 @@ async def test_wrong_output_type_is_an_error(client: SagaClient, coordinator: Fa
     other.output.Pack(PlanTrip())
     torn.output.value = b"\xff"
     ends = [
-        (other, r"should be a typed.v1.TripPlanned, but is typed.v1.PlanTrip; check that the id"),
+        (other, r"should be of type typed.v1.TripPlanned, but is typed.v1.PlanTrip; check that the id"),
         (ended(State.STATE_COMMITTED), r"but is missing"),
         (torn, r"but cannot be parsed"),
     ]
@@ -505,7 +505,7 @@ async def test_invalid_arguments_are_named(client, coordinator):
         (client.get(42), "saga_id must be an ASCII str or a UUID, got 42"),
         (client.start(whole_saga(), PlanTrip(), labels={"n": 1}), "labels must be a mapping of str to str"),
         (client.start(whole_saga(), PlanTrip(), labels=["a=b"]), "labels must be a mapping of str to str"),
-        (client.start(whole_saga(), PlanTrip), "must be a typed.v1.PlanTrip instance"),
+        (client.start(whole_saga(), PlanTrip), "must be an instance of typed.v1.PlanTrip"),
         (client.start(7, PlanTrip()), "saga must be a Saga, got int"),
         (client.abort("a", ValueError()), "reason must be a UTF-8 str"),
         (client.abort("a", "\udcff"), "reason must be a UTF-8 str"),

@@ -217,7 +217,7 @@ async def test_mistakes_are_named_and_record_nothing(client, store):
     async with client.open() as saga:
         for message, mistake in {
             "invalid step name": lambda: saga.call("A b", take, Item("a")),
-            "Item instance, got Receipt": lambda: saga.call("a", take, Receipt("a")),
+            "Item, got Receipt": lambda: saga.call("a", take, Receipt("a")),
             "expected a method": lambda: saga.call("a", take.function, Item("a")),
             "pass compensation=": lambda: saga.call("a", Charge, travel.ChargeRequest()),
             "never undone": lambda: saga.call("a", take, Item("a"), read_only=True, by_key=True),

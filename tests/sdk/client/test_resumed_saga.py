@@ -68,7 +68,7 @@ async def test_rerun_commits_once_each_step_with_an_effect_is_claimed(client, st
     async with client.open("s", resume="rerun") as saga:
         await saga.call("tea", take, Item("tea"))
         saga.keep("cup", "unknown")
-        with pytest.raises(amends.DefinitionError, match="got a list"):
+        with pytest.raises(amends.DefinitionError, match="got list"):
             saga.keep(["cup"])
     assert (saga.outcome, store.log) == (Committed("s", None), ["quote", "tea", "cup"])
     assert not saga.outcome.unproven

@@ -76,8 +76,8 @@ async def two_arguments(request, response): ...
     [
         ({"compensation": two_arguments}, "plain function"),
         ({"compensation": lambda: None}, "plain function"),
-        ({"compensation": lambda _: None}, "got a NoneType"),
-        ({"compensation": "Refund"}, "got a str"),
+        ({"compensation": lambda _: None}, "got NoneType"),
+        ({"compensation": "Refund"}, "got str"),
         ({"compensation": Refund, "compensation_timeout": 5}, "timeout"),
         ({"compensation": Refund, "compensation_retry": 3}, "retry"),
         ({"compensation": Refund, "lookup": Quote}, "must return"),

@@ -40,7 +40,7 @@ def test_resolution_is_idempotent_and_check_explains_each_form():
         "only if input.extra is set; else it is skipped, and fields that read it stay empty",
         "undo-only: every rollback runs its compensation",
         "once per item of input.jobs, 8 at a time, for at most 1000 items",
-        f"waits for a {DECISION} signal; after 30 s the saga rolls back",
+        f"waits for the signal {DECISION}; after 30 s the saga rolls back",
         "if response.approved is true, the saga rolls back",
         "best effort: the saga continues if it fails",
         "every 10 s until response.by is x or y; after 1 h it is parked for an operator",

@@ -230,7 +230,10 @@ def test_json_definition_is_explained_and_stored_with_a_kind_that_older_nodes_re
     resolved = from_json(CONTINUES, NAP | {"when": {"timed_out": "s0"}})
     assert [step["kind"] for step in MessageToDict(resolved)["steps"]] == ["STEP_KIND_WAIT"] * 2
     assert [sentence for step in explain(resolved).steps for sentence in step.flow] == [
-        f"waits for a {REPLY['message_type']} signal with exactly one answer; after 60 s the saga continues without it",
+        (
+            f"waits for the signal {REPLY['message_type']} with exactly one answer;"
+            " after 60 s the saga continues without it"
+        ),
         "only if s0 timed out; else it is skipped, and fields that read it stay empty",
         "sleeps for 1500 ms",
     ]

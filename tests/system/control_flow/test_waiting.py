@@ -62,7 +62,7 @@ async def test_invalid_signal_changes_nothing(rehearsal):
     handle = await rehearsal.client.start(approval, Order())
     for step, message, error in (
         ("hold", YES, "its signals: decision"),
-        ("decision", Job(), "waits for a"),
+        ("decision", Job(), "waits for "),
         ("decision", Decision(approved=True, by="x" * 2**20), "bytes"),
     ):
         with pytest.raises(InvalidRequestError, match=error):

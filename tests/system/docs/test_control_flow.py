@@ -15,7 +15,7 @@ def test_guide_and_a_rejection_after_a_kill(terminal):
     shown = terminal.run("amends saga get p1")
     for line in ("failed best-effort steps: invite", r"room\.1 +action +SUCCEEDED", "band +action +SKIPPED", "is full"):
         assert re.search(line, shown), shown
-    assert "waits for a party.Decision signal; after 2 days" in terminal.run("amends check party.py")
+    assert "waits for the signal party.Decision; after 2 days" in terminal.run("amends check party.py")
     shown = terminal.run("amends saga get o1")
     for line in (
         r"cool_off +action +SUCCEEDED +\(a sleep of 1",

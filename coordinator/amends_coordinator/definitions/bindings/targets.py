@@ -143,7 +143,7 @@ def _key(field: FieldDescriptor, text: str) -> str | int:
             message_class(field.message_type)(key=key)  # checks the range
             if type(key) is {"string": str, "bool": bool}.get(shape.key, int):
                 return key
-    wanted = {"repeated": f"an index from 0 to {MAX_INDEX}", "map": f"a {shape.key} key"}.get(
+    wanted = {"repeated": f"an index from 0 to {MAX_INDEX}", "map": f"a key of type {shape.key}"}.get(
         shape.form, "no subscript"
     )
     raise PathError(f"{field.full_name} is of type {shape} and takes {wanted}, got {quote(text)}")

@@ -149,7 +149,7 @@ def sort_bindings(template: pb.MessageTemplate) -> None:
 def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
     literals = template.literals
     if literals.type_url.rpartition("/")[2] != target.full_name:
-        violations.add(path, f"expected a {target.full_name}, got {quote(literals.type_url)}")
+        violations.add(path, f"expected {target.full_name}, got {quote(literals.type_url)}")
         return
     try:
         message = message_class(target).FromString(literals.value)

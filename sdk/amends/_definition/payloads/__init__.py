@@ -62,7 +62,7 @@ def to_message(payload_type: type, value: object, what: str = "the payload") -> 
     if codec.kind.accepts(value) if codec else isinstance(value, payload_type):
         return codec.encode(value) if codec else Empty()
     actual = value.DESCRIPTOR.full_name if isinstance(value, Message) else type(value).__name__
-    raise WrongMessageError(f"{what} must be a {expected} instance, got {actual}")
+    raise WrongMessageError(f"{what} must be an instance of {expected}, got {actual}")
 
 
 def to_repeatable(payload_type: type, value: object, what: str, *, sends_descriptors: bool = False) -> Message:

@@ -44,8 +44,8 @@ class _GuardedLookup(GuardedWork):
                 self._response.FromString(verdict.response)
             except DecodeError as error:
                 raise BarrierUseError(
-                    f"the stored response of step {step.step} is not a {self._response.DESCRIPTOR.full_name}: pass "
-                    f"the action's response class to {store.lookup_name}"
+                    f"the stored response of step {step.step} does not parse as {self._response.DESCRIPTOR.full_name}: "
+                    f"pass the action's response class to {store.lookup_name}"
                 ) from error
         return verdict, must_commit
 

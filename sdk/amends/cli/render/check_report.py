@@ -106,7 +106,7 @@ def _lines(checked: Checked) -> Iterator[Text]:
 
 
 def _steps(explanation: Explanation) -> Iterator[Text]:
-    takes = f"takes a {explanation.input_type}; rolls back by itself if its point of no return isn't passed in"
+    takes = f"takes {explanation.input_type}; rolls back by itself if its point of no return isn't passed in"
     yield Text(f"  {takes} {explanation.timeout}", QUIET)
     if explanation.built_by:
         yield Text(f"  {explanation.built_by} builds an input or signal that is sent as JSON", QUIET)
@@ -117,7 +117,7 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
     if explanation.on_dead_letter is not None:
         yield from _step(explanation.on_dead_letter, "for each dead letter")
     if explanation.output_type:
-        yield Text.assemble("  ", ("output", "bold"), f", a {explanation.output_type}")
+        yield Text.assemble("  ", ("output", "bold"), f", of type {explanation.output_type}")
         yield from (Text(f"      {cut(field, LONGEST_SENTENCE)}") for field in explanation.output)
     for child in explanation.children:
         yield Text.assemble("  child saga ", (child.name, "bold"), f", version {child.version}")

@@ -305,7 +305,7 @@ def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
         is_finished = task.done() and not task.cancelled() and task.exception() is None
         return "" if is_finished else "it returned a task or future that has not succeeded; wait for its result"
     if isinstance(result, Awaitable | Generator | AsyncGenerator | map | partial) or inspect.isroutine(result):
-        return f"it returned a {type(cast('object', result)).__name__}, whose work has not run"
+        return f"it returned an object of type {type(cast('object', result)).__name__}, whose work has not run"
     return ""
 
 

@@ -179,7 +179,7 @@ def test_a_signal_of_another_class_needs_a_declaration_but_a_moved_one_does_not(
 
     async def scenario(rehearsal):
         handle = await rehearsal.client.start(waiting(approve, approve), approve("a"))
-        with pytest.raises(errors.InvalidRequestError, match="waits for a"):
+        with pytest.raises(errors.InvalidRequestError, match="waits for "):
             await handle.signal("approval", reject("b"))
         await handle.signal("approval", moved("b"))
         assert await handle.step_response("approval", moved) == moved("b")

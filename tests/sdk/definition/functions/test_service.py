@@ -131,7 +131,7 @@ def test_incomplete_input_is_refused_before_the_saga_starts():
 
 
 def test_wrong_input_is_refused():
-    with pytest.raises(WrongMessageError, match="Guest instance, got Booking"):
+    with pytest.raises(WrongMessageError, match="Guest, got Booking"):
         outcome(trip, Booking(1))
 
 

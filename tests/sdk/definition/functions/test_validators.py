@@ -333,7 +333,7 @@ async def refund():
         (lambda other, request: other(request) and None, "only describes a call"),
         (lambda other, request: refund(), "coroutine refund() without awaiting it"),
         (lambda other, request: [refund()], "coroutine refund() without awaiting it"),
-        (lambda other, request: refund, "a function, whose work has not run"),
+        (lambda other, request: refund, "of type function, whose work has not run"),
         (lambda other, request: Rejected("no"), "Rejected instead of raising it"),
         (lambda other, request: asyncio.get_running_loop().create_future(), "future that has not succeeded"),
     ],
