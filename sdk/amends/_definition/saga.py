@@ -609,8 +609,12 @@ class Saga(Generic[In, Out]):
 
             ready = vm.poll("ready", GetOperation(name=create.response.name), until=lambda operation: operation.done)
 
-        `timeout` limits the polling as in `wait_for`, and `call_timeout` limits one call. All polls have the same
-        idempotency key, so the method must not replay stored responses. See `retriable` for the other arguments.
+        `timeout` limits the polling, and does not count outages. Its default and maximum is the saga's timeout. When it
+        expires, the saga rolls back or, past the point of no return, needs an operator. With `best_effort`, the step
+        only fails. `call_timeout` limits one call.
+
+        All polls have the same idempotency key, so the method must not replay an unfinished response. The barrier
+        replays only a finished one. See `step` for the other arguments.
         """
         where = f"step {name!r}"
         check_call(call, where)
