@@ -50,7 +50,10 @@ def register(file: FileDescriptorProto, what: str) -> FileDescriptor:
         pool.AddSerializedFile(file.SerializeToString(deterministic=True))
     except TypeError as error:
         if file.name in _derived:
-            return register(_moved(file), what)
+            if bool(file.service) == bool(pool.FindFileByName(file.name).services_by_name):
+                return register(_moved(file), what)
+            other = "payload class" if file.service else "service"
+            raise DefinitionError(f"{what} has the same full name as a {other}: rename one") from None
         raise DefinitionError(
             f"cannot derive {file.name} from {what}: {error}. If this process has another type or service of that "
             "name, rename one"

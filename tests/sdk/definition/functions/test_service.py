@@ -1,6 +1,6 @@
 """Declares function steps, runs them in declared sagas on virtual time, and exports their protos."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -188,3 +188,18 @@ def test_export_keeps_a_file_that_it_did_not_write(tmp_path):
     result = CliRunner().invoke(app, ["export", __name__, "--out", str(tmp_path)])
     assert (result.exit_code, own.read_text()) == (1, "mine")
     assert "not exported by amends" in result.output
+
+
+@pytest.mark.parametrize(("first", "other"), [("class", "payload class"), ("service", "service")])
+def test_a_service_cannot_have_the_name_of_a_payload_class(first, other):
+    payload = make_dataclass("Payment", [("cents", int)])
+    payload.__module__, service = f"{first}_first", Service(f"{first}_first.Payment")
+
+    @service.step
+    def greet(request: Guest) -> None: ...
+
+    derivations = [lambda: Saga("pay", input=payload), lambda: service.descriptor]
+    earlier, later = derivations if first == "class" else reversed(derivations)
+    earlier()
+    with pytest.raises(DefinitionError, match=f"Payment has the same full name as a {other}: rename one"):
+        later()
