@@ -1,1 +1,1 @@
-"""The old import path of `Event`, for pickles only. The outbox is in `amends._storage.outbox`."""
+"""Old import paths, for pickles only. The outbox is in `amends._storage.outbox`."""

@@ -7,24 +7,33 @@ import sys
 
 import pytest
 
+from amends import barrier, outbox
 from amends.outbox import Event
 from tests.support.release import THIRD_RELEASE, extract_release, python_path
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
-PICKLE_AN_EVENT = """\
+PICKLE_OBJECTS = """\
 import datetime, pickle, sys
+from amends import barrier, outbox
 from amends.outbox import Event
 now = datetime.datetime.now(datetime.UTC)
 event = Event(event_id="e-1", topic="orders", key="o-1", payload=b"paid", content_type="text/plain", create_time=now)
-pickle.dump(event, sys.stdout.buffer)
+keys = dict.fromkeys(["key", "key_uuid", "action_key", "action_key_uuid"], "k")
+effect = barrier.Effect(**keys, started_before=True, action=barrier.EffectState.DONE, action_response=None)
+errors = [barrier.BarrierUseError, outbox.OutboxUseError, outbox.PublishError, outbox.PublisherUnavailableError]
+others = effect, outbox.RelayOptions(batch_size=7), [each("why") for each in errors]
+pickle.dump((event, *others), sys.stdout.buffer)
 """
 
 
-def test_event_that_a_publisher_put_in_a_task_queue_loads(tmp_path):
+def test_objects_that_a_release_put_in_a_task_queue_load(tmp_path):
     environment = os.environ | {"PYTHONPATH": python_path(extract_release(tmp_path, THIRD_RELEASE))}
-    queued = subprocess.check_output([sys.executable, "-c", PICKLE_AN_EVENT], env=environment)
-    event = pickle.loads(queued)  # noqa: S301 - this test wrote it
+    queued = subprocess.check_output([sys.executable, "-c", PICKLE_OBJECTS], env=environment)
+    event, effect, options, errors = pickle.loads(queued)  # noqa: S301 - this test wrote it
     assert b"amends._outbox.event" in queued
     assert isinstance(event, Event)
     assert (event.topic, event.payload) == ("orders", b"paid")
+    assert (effect.action, options) == (barrier.EffectState.DONE, outbox.RelayOptions(batch_size=7))
+    kinds = [barrier.BarrierUseError, outbox.OutboxUseError, outbox.PublishError, outbox.PublisherUnavailableError]
+    assert [(type(each), str(each)) for each in errors] == [(kind, "why") for kind in kinds]
