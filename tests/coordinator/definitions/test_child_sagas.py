@@ -96,7 +96,7 @@ def test_a_child_with_an_incompatible_input_type_is_refused() -> None:
 def test_a_reference_pins_the_stored_definition_unchanged() -> None:
     older = registered(definition(TRIP))
     older.version = "0123456789abcdef"  # Another release resolved it, so resolving it again would change it.
-    written = definition(HEAD + step("go", 'saga { name: "trip" }'))
+    written = definition(HEAD + step("go", 'saga { name: "trip" }', "kind: STEP_KIND_PIVOT"))
     assert resolve(written, registered={("trip", ""): older}).steps[0].action.saga == older
     assert "there is no definition 'trip'" in faults(written)["steps[0].action.saga"]
 

@@ -13,6 +13,7 @@ from amends import (
     CompensationFailed,
     DeadLetterNotice,
     DefinitionError,
+    InvalidDefinitionError,
     InvalidRequestError,
     OnUnknown,
     Retry,
@@ -84,11 +85,20 @@ async def test_the_default_timeout_allows_for_children_that_run_in_rounds(rehear
     leg, parent = Saga("leg", input=Parcel), Saga("parent", input=Order)
     leg.sleep("travel", 50 * MINUTE)
     leg.retriable("tell", Depot.tell(leg.input))
-    parent.for_each("legs", parent.input.parcels, leg, kind="read_only", concurrency=1)
+    parent.for_each("legs", parent.input.parcels, leg, kind="retriable", concurrency=1)
     handle = await rehearsal.client.start(parent, Order(OSLO, [OSLO] * 3))
     assert isinstance(await handle.wait(), Committed)
     saga = await handle.get()
     assert saga.deadline_time.ToDatetime() - saga.create_time.ToDatetime() == timeout_of(parent) == 1_001 * 60 * MINUTE
+
+
+@rehearsed
+async def test_a_read_only_step_cannot_have_a_child_that_writes(rehearsal, depot):
+    """The parent could end compensated while the child's effects remain."""
+    parent = Saga("parent", input=Parcel)
+    parent.read_only("notice", notice(parent.input))
+    with pytest.raises(InvalidDefinitionError, match="no rollback would undo step 'tell' of its child saga"):
+        await rehearsal.run(parent, OSLO)
 
 
 @rehearsed

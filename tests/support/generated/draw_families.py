@@ -5,6 +5,7 @@ from dataclasses import replace
 from tests.support.generated.scenario import HANDLER, HANDLER_GUARDS, CallFault, Command, Step
 
 CALL_FORMS = ("step", "read_only", "pivot", "retriable", "on_compensated")
+WRITE_FORMS = ("step", "pivot", "retriable")
 FLOW = ("name", "form", "after", "when", "items", "items_from", "concurrency", "best_effort")
 UNDO = ("guard", "participant", "routing", "protobuf", "undo_behavior", "undo_attempts", "undo_timeout_s", "undo_retry")
 GENERATIONS = 2
@@ -71,6 +72,8 @@ class Families:
 
     def _as_child(self, saga, step, child):
         """Keep the step's place in the flow. A method still compensates it."""
+        if step.form == "read_only" and any(each.form in WRITE_FORMS for each in child.steps):
+            return step  # registration refuses such a child
         singles = [each.name for each in saga.steps if each.items is None]
         reads = step.reads if step.reads in singles and step.items is None else ""
         kept = Step(**{name: getattr(step, name) for name in FLOW}, reads=reads, child=child)

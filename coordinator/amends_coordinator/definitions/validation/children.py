@@ -20,6 +20,7 @@ CHILDREN_LIMIT_BYTES = 3_000_000
 """Of a definition's resolved children together. A reference of a few bytes may stand for megabytes."""
 
 _CHILD_FIELDS = ("saga", "request", "detached")
+_KINDS_WITHOUT_EFFECTS = (pb.STEP_KIND_READ_ONLY, pb.STEP_KIND_WAIT)
 _HANDLER_FIELDS = ("name", "kind", "action", "participant", "guarantee")
 
 
@@ -87,6 +88,10 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
         for name in sorted(given & {"lookup", "poll", "at_most_once", "settle_delay", "on_unknown PARK"}):
             problem = f"{name} is not allowed: a child saga starts once, and its outcome is never unknown"
             violations.add(f"{path}.{name.partition(' ')[0]}", problem)
+        writes = [each.name for each in step.action.saga.steps if each.kind not in _KINDS_WITHOUT_EFFECTS]
+        if writes and step.kind == pb.STEP_KIND_READ_ONLY:
+            problem = f"this step is read-only, so no rollback would undo step {quote(writes[0])} of its child saga"
+            violations.add(f"{path}.kind", f"{problem}; give it a compensation, or make it a pivot or retriable")
         if step.compensation.by_key:
             violations.add(f"{path}.compensation.by_key", "no participant sees the key of a child; bind the request")
     if not (step.action.method or step.compensation.method):
