@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 import amends
 from amends.cli.app import app
 from tests.support.processes import CHECKOUT
-from tests.support.release import extract_release
+from tests.support.release import release_tree
 
 pytestmark = pytest.mark.unit
 
@@ -26,8 +26,8 @@ def test_cli_prints_the_version():
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])
-def test_missing_release_fails_only_in_ci(ci, outcome, tmp_path, monkeypatch):
+def test_missing_release_fails_only_in_ci(ci, outcome, monkeypatch):
     monkeypatch.setenv("CI", ci)
     with pytest.raises((pytest.fail.Exception, pytest.skip.Exception)) as raised:
-        extract_release(tmp_path, "0" * 40)
+        release_tree("0" * 40)
     assert raised.type is outcome

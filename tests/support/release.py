@@ -5,6 +5,8 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -13,18 +15,30 @@ FIRST_RELEASE = "3eac61c"
 SECOND_RELEASE = "bc7ef4f"
 THIRD_RELEASE = "d712eba2"
 CHECKOUT = Path(__file__).resolve().parents[2]
+TREES = CHECKOUT / ".pytest_tmp" / "releases"
 
 
-def extract_release(folder: Path, commit: str = FIRST_RELEASE) -> Path:
-    """Write a release's files to `folder`. Without history, the test fails if `CI` is set and skips otherwise."""
+def release_tree(commit: str) -> Path:
+    """Return a folder with a release's files. Without history, the test fails if `CI` is set and skips otherwise.
+
+    All workers and runs share the folder, so that Python compiles each release once. Tests must not edit its files.
+    """
+    tree = TREES / commit
+    if tree.exists():
+        return tree
     stop = pytest.fail if os.environ.get("CI") else pytest.skip
     if shutil.which("git") is None:
         stop("git is not installed")
-    archive = folder / "release.zip"
-    if subprocess.run(["git", "archive", "-o", archive, commit], cwd=CHECKOUT, check=False).returncode:
-        stop(f"commit {commit} is not in this checkout's history; run `git fetch --unshallow`")
-    shutil.unpack_archive(archive, folder)
-    return folder
+    TREES.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=TREES) as folder:
+        archive, unpacked = Path(folder) / "release.zip", Path(folder) / "tree"
+        if subprocess.run(["git", "archive", "-o", archive, commit], cwd=CHECKOUT, check=False).returncode:
+            stop(f"commit {commit} is not in this checkout's history; run `git fetch --unshallow`")
+        shutil.unpack_archive(archive, unpacked)
+        with suppress(OSError):  # Another worker was first.
+            unpacked.rename(tree)
+    assert tree.exists()
+    return tree
 
 
 def python_path(tree: Path) -> str:

@@ -176,6 +176,7 @@ async def test_compensation_is_retried_for_ever_and_a_call_spends_its_budget(tmp
         node.participant.plan = {"b/action": [NO], "a/compensation": [TRY_LATER], "c/action": [wiring]}
         await node.start()
         await node.start(steps("c", retry=Retry(maximum_refusal_count=1)))
+        await node.positive("saga_compensating_oldest_age_seconds")
         alerts = await node.alerts("saga_given_up_total", reason="call_failed")
         assert {"AmendsCompensatingForLong", "AmendsSagasGivenUp"} <= alerts
 

@@ -22,7 +22,7 @@ from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.support.barrier.go_points import SOURCES, built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
-from tests.support.release import FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, extract_release, python_path
+from tests.support.release import FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, python_path, release_tree
 from tests.support.scenarios.processes import Process, coordinator
 
 pytestmark = [
@@ -174,7 +174,7 @@ async def scene(tmp_path_factory, database):
 async def is_early_release(request, scene, database, tmp_path_factory):
     """Put one version of the participant behind the proxy. Yield whether it predates conditional compensations."""
     (language, version), folder = request.param, tmp_path_factory.mktemp("participant")
-    release = None if version == CURRENT else extract_release(folder, version)
+    release = None if version == CURRENT else release_tree(version)
     if language == "go":
         process = points_process(built(release), database=database, coordinator="127.0.0.1:1", log=folder / "log")
     else:

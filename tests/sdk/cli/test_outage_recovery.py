@@ -91,6 +91,7 @@ async def connected(address):
     server = ParticipantServer("steps", coordinator=address)
     server.add(servicer := Steps())
     async with server, SagaClient(address) as client, connect(address) as api:
+        await server.announced()
         yield System(api, client, servicer)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.release import SECOND_RELEASE, THIRD_RELEASE, extract_release
+from tests.support.release import FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, release_tree
 
 
 def pytest_collectstart(collector):
@@ -10,18 +10,18 @@ def pytest_collectstart(collector):
 
 
 @pytest.fixture(scope="session")
-def release(tmp_path_factory):
-    return extract_release(tmp_path_factory.mktemp("release"))
+def release():
+    return release_tree(FIRST_RELEASE)
 
 
 @pytest.fixture(scope="session")
-def second_release(tmp_path_factory):
-    return extract_release(tmp_path_factory.mktemp("second_release"), SECOND_RELEASE)
+def second_release():
+    return release_tree(SECOND_RELEASE)
 
 
 @pytest.fixture(scope="session")
-def third_release(tmp_path_factory):
-    return extract_release(tmp_path_factory.mktemp("third_release"), THIRD_RELEASE)
+def third_release():
+    return release_tree(THIRD_RELEASE)
 
 
 @pytest.fixture(params=["release", "second_release", "third_release"])

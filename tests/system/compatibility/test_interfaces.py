@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from tests.support.release import CHECKOUT, python_path
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
 
+@cache
 def surface(tree):
     command = [sys.executable, Path(__file__).with_name("surface.py")]
     return set(

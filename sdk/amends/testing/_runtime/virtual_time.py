@@ -219,7 +219,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().set_default_executor(executor)
         self._has_default_executor = True
 
-    async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ARG002, ASYNC109
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
         """Ignore the timeout that Python 3.12 and later pass, because the virtual clock would jump to it."""
         await super().shutdown_default_executor()
 
