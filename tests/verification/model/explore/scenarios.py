@@ -293,13 +293,14 @@ def _restores() -> list[Scenario]:
 TIMERS = (*_timers(), *_sleeps_from_data())
 FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
+_FLOW, _BARRIERS = frozenset(FLOW), frozenset(BARRIERS)
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:
     """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
-    if scenario in FLOW:
+    if scenario in _FLOW:
         return scenario.shape.count("-") < 2 and not re.search(r"C[23]|P-R2|S\|R", scenario.shape)
-    if scenario in BARRIERS:
+    if scenario in _BARRIERS:
         return scenario.shape in KINDS_ALONE and not scenario.lookup
     if scenario.restores:
         return scenario.shape in ("P", "W")
