@@ -134,6 +134,7 @@ def _server(module: str, fixed: frozenset[tuple[str, str]]) -> socket.socket:
             env=environment | dict(fixed),
             cwd=Path(__file__).resolve().parents[2],
         )
+    atexit.register(ours.close)
     atexit.register(server.wait)
     atexit.register(ours.shutdown, socket.SHUT_RDWR)
     return ours
