@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import asdict, dataclass
+from functools import lru_cache
 from pathlib import Path
 
 
@@ -41,7 +42,7 @@ class Journal:
         if not self.path.exists():
             return []
         lines = self.path.read_text(encoding="utf-8").splitlines()
-        return [Entry(**json.loads(line)) for line in lines]
+        return [_parse(line) for line in lines]
 
     def begun(self, name: str, direction: str = "action") -> list[Entry]:
         """The calls of one step and direction that began."""
@@ -54,6 +55,12 @@ class Journal:
     def effects(self, direction: str = "action") -> list[Entry]:
         """The effects of one direction, in the order in which they happened."""
         return [e for e in self.read() if (e.event, e.direction) == ("effect", direction)]
+
+
+@lru_cache(maxsize=4_096)
+def _parse(line: str) -> Entry:
+    """Parse a line once, although a test reads the journal at every poll and for every saga."""
+    return Entry(**json.loads(line))
 
 
 def now_s() -> float:
