@@ -18,7 +18,9 @@ from tests.support.scenarios.sagas import Do
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
-WAIT_S = 600
+HANDOVER_S = 25
+"""When the node leaves, and how long the others then get. It is over two leases, so a crashed node is fenced."""
+WAIT_S = 6 * HANDOVER_S
 WAIT = timedelta(seconds=WAIT_S)
 
 ways_to_leave = pytest.mark.parametrize("how", ["stop", "crash", "restart", "rolling restart"])
@@ -30,9 +32,9 @@ def cluster():
 
 
 async def hand_over(cluster, node, how):
-    """Replace `node` after 100 s. Check at 200 s that nothing has claimed or written the saga, and return a node."""
+    """Replace `node`, check later that nothing has claimed or written the saga, and return a running node."""
     peer = None if how == "restart" else await cluster.add()
-    await asyncio.sleep(100)
+    await asyncio.sleep(HANDOVER_S)
     before = cluster.store.records["s"].stored
     node.running.cancel()
     await node.engine.stop(0)
@@ -45,7 +47,7 @@ async def hand_over(cluster, node, how):
         await peer.ledger.close()
     if "restart" in how:
         peer = await cluster.add()
-    await asyncio.sleep(100)
+    await asyncio.sleep(HANDOVER_S)
     found = cluster.store.records["s"].stored
     assert (found.saga, found.version, found.owner, found.crash_count) == (before.saga, before.version, None, 0)
     return peer
@@ -65,7 +67,7 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
     elif wake == "abort":
         await node.engine.commands.abort("s", ACTOR)
     else:
-        await asyncio.sleep(WAIT_S - 201)
+        await asyncio.sleep(WAIT_S - 2 * HANDOVER_S - 1)
         assert cluster.saga().state is SagaState.RUNNING
     await asyncio.sleep(2.5)
     assert cluster.saga().state is (SagaState.COMMITTED if wake == "signal" else SagaState.COMPENSATED)
@@ -83,7 +85,7 @@ async def test_saga_that_waits_to_call(cluster, how, cause):
 
     node = await cluster.add(answer)
     saga = order(retry=Retry(initial_delay=2 * WAIT, maximum_delay=2 * WAIT, total_timeout=HOUR))
-    saga.retriable("b", Do(name="b"), retry=Retry(total_timeout=WAIT / 60))
+    saga.retriable("b", Do(name="b"), retry=Retry(total_timeout=timedelta(seconds=10)))
     if cause == "hold":
         await node.engine.commands.place_hold(EVERYTHING, ACTOR)
     await start(node, saga)
@@ -105,7 +107,7 @@ async def test_idle_timeout_counts_from_the_handover(cluster, how, returns):
     """S12, L1: the saga is loaded at its old deadline, which neither ends nor restarts the timeout."""
     await open_saga(node := await cluster.add(), idle_s=WAIT_S, timeout=HOUR)
     node = await hand_over(cluster, node, how)
-    await asyncio.sleep(WAIT_S - 101)
+    await asyncio.sleep(WAIT_S - HANDOVER_S - 1)
     assert cluster.saga().state is SagaState.RUNNING
     if returns:
         await node.engine.clients.submit("s", Commit(1))
