@@ -4,6 +4,7 @@ import asyncio
 import base64
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 import grpc
 import pytest
@@ -266,26 +267,29 @@ async def test_page_loads_few_more_sagas_than_it_returns(tmp_path, monkeypatch):
     assert counts == [2, 2, 1]
 
 
-@pytest.mark.parametrize("limit_bytes", [1 << 30, 450_000, 5_000, 1_500])
-async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, monkeypatch, limit_bytes):
+async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, monkeypatch):
     encoders, create = [], SagaEncoder.__init__
 
     def recording(self, *arguments, **options):
-        encoders.append((self, saga_with_rows(*arguments, ledger_name=options["ledger_name"])))
+        whole = saga_with_rows(*arguments, ledger_name=options["ledger_name"])
+        encoders.append((partial(SagaEncoder, *arguments, **options), whole))
         create(self, *arguments, **options)
 
     async with serving(tmp_path) as coordinator:
         handle = await waiting(coordinator, 9)
         monkeypatch.setattr(SagaEncoder, "__init__", recording)
         await handle.get()
-    encoder, whole = encoders[-1]
-    data = encoder.encode(limit_bytes, payload_limit_bytes=1 << 30)
-    saga = pb.GetSagaResponse.FromString(data).saga
-    assert len(data) <= limit_bytes
-    assert (saga == whole) == (limit_bytes == 1 << 30)
-    assert [each.step for each in saga.intents] == [each.step for each in whole.intents[saga.omitted_intent_count :]]
-    assert bool(saga.omitted_intent_count) == (limit_bytes == 1_500)
-    assert saga.input.Is(saga_pb2.OmittedPayload.DESCRIPTOR) == (limit_bytes < len(NOTE))
+    new_encoder, whole = encoders[-1]
+    for limit_bytes in (1 << 30, 450_000, 5_000, 1_500):
+        data = new_encoder().encode(limit_bytes, payload_limit_bytes=1 << 30)
+        saga = pb.GetSagaResponse.FromString(data).saga
+        assert len(data) <= limit_bytes
+        assert (saga == whole) == (limit_bytes == 1 << 30)
+        assert [each.step for each in saga.intents] == [
+            each.step for each in whole.intents[saga.omitted_intent_count :]
+        ]
+        assert bool(saga.omitted_intent_count) == (limit_bytes == 1_500)
+        assert saga.input.Is(saga_pb2.OmittedPayload.DESCRIPTOR) == (limit_bytes < len(NOTE))
 
 
 async def test_large_responses_reserve_memory(monkeypatch):
