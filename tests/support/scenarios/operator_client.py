@@ -27,18 +27,19 @@ BOUND_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class OperatorClient:
-    """A client of the operator API."""
+    """A client of the operator API. `saga_id` is the default of its methods."""
 
     coordinator: InProcessCoordinator
+    saga_id: str = "s"
 
     @property
     def stub(self) -> OperatorServiceStub:
         return OperatorServiceStub(self.coordinator.channel)
 
-    async def saga(self, saga_id: str = "s") -> saga_pb2.Saga:
-        return (await self.coordinator.sagas.GetSaga(GetSagaRequest(saga_id=saga_id))).saga
+    async def saga(self, saga_id: str = "") -> saga_pb2.Saga:
+        return (await self.coordinator.sagas.GetSaga(GetSagaRequest(saga_id=saga_id or self.saga_id))).saga
 
-    async def once(self, so: Callable[[saga_pb2.Saga], bool], saga_id: str = "s") -> saga_pb2.Saga:
+    async def once(self, so: Callable[[saga_pb2.Saga], bool], saga_id: str = "") -> saga_pb2.Saga:
         """Poll a saga until a condition holds."""
         end_s = time.monotonic() + BOUND_S
         while not so(found := await self.saga(saga_id)):
@@ -46,11 +47,11 @@ class OperatorClient:
             await pause()
         return found
 
-    async def wait_for_state(self, state: str, saga_id: str = "s") -> saga_pb2.Saga:
+    async def wait_for_state(self, state: str, saga_id: str = "") -> saga_pb2.Saga:
         """Wait until a saga is in this state."""
         return await self.once(lambda saga: state_of(saga) == state, saga_id)
 
-    async def open_letter(self, step: str, direction: str = "action", saga_id: str = "s") -> str:
+    async def open_letter(self, step: str, direction: str = "action", saga_id: str = "") -> str:
         """Wait for a call's open dead letter and return its id."""
         number = saga_pb2.Direction.Value(f"DIRECTION_{direction.upper()}")
 
@@ -84,16 +85,17 @@ class OperatorClient:
         refusal = await refused(self.stub.ResolveDeadLetter(resolution(letter_id, found)))
         return refusal.code, refusal.reason
 
-    async def terminate(self, saga_id: str = "s") -> saga_pb2.Saga:
-        request = pb.TerminateSagaRequest(saga_id=saga_id, reason="it does harm", claimed_actor="ada")
+    async def terminate(self, saga_id: str = "") -> saga_pb2.Saga:
+        request = pb.TerminateSagaRequest(saga_id=saga_id or self.saga_id, reason="it does harm", claimed_actor="ada")
         return (await self.stub.TerminateSaga(request)).saga
 
-    async def abort(self, saga_id: str = "s", reason: str = "the customer left") -> saga_pb2.Saga:
-        return (await self.coordinator.sagas.AbortSaga(AbortSagaRequest(saga_id=saga_id, reason=reason))).saga
+    async def abort(self, saga_id: str = "", reason: str = "the customer left") -> saga_pb2.Saga:
+        request = AbortSagaRequest(saga_id=saga_id or self.saga_id, reason=reason)
+        return (await self.coordinator.sagas.AbortSaga(request)).saga
 
-    async def audit(self, saga_id: str = "s") -> list[pb.AuditEntry]:
+    async def audit(self, saga_id: str = "") -> list[pb.AuditEntry]:
         """Return a saga's audit entries, oldest first."""
-        answer = await self.stub.ListAuditEntries(pb.ListAuditEntriesRequest(saga_id=saga_id))
+        answer = await self.stub.ListAuditEntries(pb.ListAuditEntriesRequest(saga_id=saga_id or self.saga_id))
         return [*reversed(answer.audit_entries)]
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import grpc
 
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from amends import Saga, SagaHandle
+    from tests.support.scenarios.shared import Borrow
 
 BOUND = timedelta(seconds=30)
 
@@ -36,13 +37,14 @@ PARTICIPANT_LEASE_S = 600
 
 @dataclass(slots=True)
 class Stage:
-    """The running system. The default saga id is "s"."""
+    """The running system. `saga_id` is the default of its methods."""
 
     client: SagaClient
     participant: Participant
     network: Network
     journal: Journal
     here: InProcessCoordinator | None = None
+    saga_id: str = "s"
     definitions: dict[str, Saga[Any, Any]] = field(default_factory=dict[str, "Saga[Any, Any]"])  # their own types each
     _seen: dict[str, saga_pb2.Saga] = field(default_factory=dict[str, saga_pb2.Saga])
 
@@ -51,20 +53,25 @@ class Stage:
         """An operator client. It needs an in-process coordinator."""
         if self.here is None:
             raise AssertionError("this stage's coordinator is a process of its own")
-        return OperatorClient(self.here)
+        return OperatorClient(self.here, self.saga_id)
 
-    async def start(self, saga: Saga[timeline_pb2.TimelineInput, None], saga_id: str = "s") -> SagaHandle[None]:
+    async def start(self, saga: Saga[timeline_pb2.TimelineInput, None], saga_id: str = "") -> SagaHandle[None]:
         """Start a saga."""
+        saga_id = saga_id or self.saga_id
         self.definitions[saga_id] = saga
         return await self.client.start(saga, timeline_pb2.TimelineInput(), saga_id=saga_id)
 
-    async def once(self, condition: Callable[[saga_pb2.Saga], bool], saga_id: str = "s") -> saga_pb2.Saga:
+    async def get(self, saga_id: str = "") -> saga_pb2.Saga:
+        """Read the saga."""
+        return await self.client.get(saga_id or self.saga_id)
+
+    async def once(self, condition: Callable[[saga_pb2.Saga], bool], saga_id: str = "") -> saga_pb2.Saga:
         """Poll the saga until a condition holds."""
-        while not condition(saga := await self.client.get(saga_id)):
+        while not condition(saga := await self.get(saga_id)):
             await pause()
         return saga
 
-    async def wait_at_rest(self, saga_id: str = "s") -> saga_pb2.Saga:
+    async def wait_at_rest(self, saga_id: str = "") -> saga_pb2.Saga:
         """Wait until the saga ends or needs an operator, then verify it."""
         saga = await self.once(at_rest, saga_id)
         self.verify(saga)
@@ -115,6 +122,26 @@ async def staged(ledger_url: str, data: Path, **settings: object) -> AsyncGenera
         here = await stack.enter_async_context(in_process_coordinator(data, **(given | settings)))
         await announce(here.registry, network.address)
         stage = Stage(here.client, participant, network, journal, here)
+        yield stage
+        await stage.verify_unchanged()
+
+
+NewStage: TypeAlias = "Callable[..., AbstractAsyncContextManager[Stage]]"
+"""`shared_stage` for one test. It takes the coordinator's settings."""
+
+
+@asynccontextmanager
+async def shared_stage(borrow: Borrow, data: Path, **settings: object) -> AsyncGenerator[Stage]:
+    """A stage with its own participant, network and saga id, whose coordinator the module shares."""
+    journal = Journal(data / "journal.jsonl")
+    async with (
+        participating(journal) as participant,
+        between(journal, participant.address) as network,
+        borrow(participant_lease_s=PARTICIPANT_LEASE_S, **settings) as operator,
+    ):
+        here = operator.coordinator
+        await announce(here.registry, network.address)
+        stage = Stage(here.client, participant, network, journal, here, operator.saga_id)
         yield stage
         await stage.verify_unchanged()
 

@@ -15,17 +15,15 @@ from scenario.v1.scenario_pb2 import (
     ScenarioInput,
     ScenarioOutput,
 )
-from tests.support.scenarios.coordinator import in_process_coordinator
-from tests.support.scenarios.raw import Reply, raw_steps
+from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
-from tests.support.waiting import pause
+from tests.support.scenarios.shared import Borrow, on_module_loop
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from amends import SagaHandle
+    from tests.support.scenarios.operator_client import OperatorClient
 
-    from amends import SagaClient
-
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, on_module_loop]
 
 
 BOUND = timedelta(seconds=30)
@@ -57,6 +55,14 @@ def saga_of(*, by_key: bool = False, pivot: bool = False) -> Saga[ScenarioInput,
     return saga
 
 
+async def start(
+    operator: OperatorClient, steps: RawSteps, saga: Saga[ScenarioInput, ScenarioOutput]
+) -> SagaHandle[ScenarioOutput]:
+    """Announce the participant and start the operator's saga."""
+    await operator.coordinator.announce("raw", steps.address)
+    return await operator.coordinator.client.start(saga, ScenarioInput(), saga_id=operator.saga_id)
+
+
 def undone(seen: list[str]) -> list[str]:
     """The steps whose compensations were called."""
     return [side.partition("/")[0] for side in seen if side.endswith("/compensation")]
@@ -64,27 +70,25 @@ def undone(seen: list[str]) -> list[str]:
 
 @pytest.mark.parametrize("pivot", [False, True])
 @pytest.mark.parametrize("lookup", [[FOUND], [LOST, FOUND], [Reply(body=b"\xff garbage"), FOUND]])
-async def test_ok_lookup_supplies_the_action_response(tmp_path: Path, *, pivot: bool, lookup: list[Reply]) -> None:
+async def test_ok_lookup_supplies_the_action_response(on_sqlite: Borrow, *, pivot: bool, lookup: list[Reply]) -> None:
     """S3."""
-    async with raw_steps({"b": [LOST], "find_b": lookup}) as steps, in_process_coordinator(tmp_path) as coordinator:
-        await coordinator.announce("raw", steps.address)
-        handle = await coordinator.client.start(saga_of(pivot=pivot), ScenarioInput(), saga_id="s")
+    async with raw_steps({"b": [LOST], "find_b": lookup}) as steps, on_sqlite() as operator:
+        handle = await start(operator, steps, saga_of(pivot=pivot))
         end = await handle.wait(BOUND)
         found = await handle.get()
     assert isinstance(end, Committed)
     assert end.output.effect_id == "found"
     assert not found.unproven
     asked = steps.calls("b/lookup")
-    assert {seen.metadata["idempotency-key"] for seen in asked} == {"s/b/lookup"}
-    assert {seen.metadata["amends-action-key"] for seen in asked} == {"s/b/action"}
+    assert {seen.metadata["idempotency-key"] for seen in asked} == {f"{operator.saga_id}/b/lookup"}
+    assert {seen.metadata["amends-action-key"] for seen in asked} == {f"{operator.saga_id}/b/action"}
 
 
 @pytest.mark.parametrize("pivot", [False, True])
-async def test_sealed_not_found_rejects_the_step(tmp_path: Path, *, pivot: bool) -> None:
+async def test_sealed_not_found_rejects_the_step(on_sqlite: Borrow, *, pivot: bool) -> None:
     """S4, S6."""
-    async with raw_steps({"b": [LOST], "find_b": [SEALED]}) as steps, in_process_coordinator(tmp_path) as coordinator:
-        await coordinator.announce("raw", steps.address)
-        handle = await coordinator.client.start(saga_of(pivot=pivot), ScenarioInput(), saga_id="s")
+    async with raw_steps({"b": [LOST], "find_b": [SEALED]}) as steps, on_sqlite() as operator:
+        handle = await start(operator, steps, saga_of(pivot=pivot))
         assert isinstance(await handle.wait(BOUND), Compensated)
         found = await handle.get()
     assert undone([seen.side for seen in steps.seen]) == ["a"]
@@ -92,11 +96,10 @@ async def test_sealed_not_found_rejects_the_step(tmp_path: Path, *, pivot: bool)
     assert not found.point_of_no_return_passed
 
 
-async def test_unsealed_not_found_is_compensated_by_key(tmp_path: Path) -> None:
+async def test_unsealed_not_found_is_compensated_by_key(on_sqlite: Borrow) -> None:
     """S4: the action may still arrive, so the saga is unproven."""
-    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, in_process_coordinator(tmp_path) as coordinator:
-        await coordinator.announce("raw", steps.address)
-        handle = await coordinator.client.start(saga_of(by_key=True), ScenarioInput(), saga_id="s")
+    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, on_sqlite() as operator:
+        handle = await start(operator, steps, saga_of(by_key=True))
         assert isinstance(await handle.wait(BOUND), Compensated)
         assert (await handle.get()).unproven
     assert undone([seen.side for seen in steps.seen]) == ["b", "a"]
@@ -104,11 +107,10 @@ async def test_unsealed_not_found_is_compensated_by_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lookup", [MISSING, LOST, Reply(body=b"\xff"), Reply(code=grpc.StatusCode.UNIMPLEMENTED)])
-async def test_unknown_action_parks_if_compensation_needs_its_response(tmp_path: Path, lookup: Reply) -> None:
+async def test_unknown_action_parks_if_compensation_needs_its_response(on_sqlite: Borrow, lookup: Reply) -> None:
     """S4."""
-    async with raw_steps({"b": [LOST], "find_b": [lookup]}) as steps, in_process_coordinator(tmp_path) as coordinator:
-        await coordinator.announce("raw", steps.address)
-        handle = await coordinator.client.start(saga_of(), ScenarioInput(), saga_id="s")
+    async with raw_steps({"b": [LOST], "find_b": [lookup]}) as steps, on_sqlite() as operator:
+        handle = await start(operator, steps, saga_of())
         end = await handle.wait(BOUND)
     assert isinstance(end, CompensationFailed)
     assert [(each.step, each.direction, each.reason) for each in end.dead_letters] == [
@@ -117,20 +119,12 @@ async def test_unknown_action_parks_if_compensation_needs_its_response(tmp_path:
     assert undone([seen.side for seen in steps.seen]) == ["a"]
 
 
-async def test_unknown_pivot_parks(tmp_path: Path) -> None:
+async def test_unknown_pivot_parks(on_sqlite: Borrow) -> None:
     """S6: the saga stays RUNNING and nothing is compensated."""
-    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, in_process_coordinator(tmp_path) as coordinator:
-        await coordinator.announce("raw", steps.address)
-        await coordinator.client.start(saga_of(pivot=True), ScenarioInput(), saga_id="s")
-        found = await parked(coordinator.client)
+    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, on_sqlite() as operator:
+        await start(operator, steps, saga_of(pivot=True))
+        found = await operator.once(lambda saga: saga.attention_required)
     assert found.state == saga_pb2.Saga.STATE_RUNNING
     assert found.point_of_no_return_passed
     assert [letter.reason for letter in found.dead_letters] == [saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN]
     assert undone([seen.side for seen in steps.seen]) == []
-
-
-async def parked(client: SagaClient) -> saga_pb2.Saga:
-    """Wait until the saga has an open dead letter."""
-    while not (found := await client.get("s")).attention_required:
-        await pause()
-    return found

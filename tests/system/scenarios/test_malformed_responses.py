@@ -20,6 +20,7 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.frames import RawResponse, message, raw_response_server, respond_with_http1, tcp_server
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
+from tests.support.scenarios.shared import Borrow, on_module_loop
 from tests.system.scenarios.one_step import BOUND, SHORT, SOON, ends, one_step, outcomes, short
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, on_module_loop]
 
 Code = grpc.StatusCode
 GOOD = DoResponse(effect_id="e-1", name="a").SerializeToString()
@@ -109,16 +110,16 @@ async def test_malformed_error_text_and_details(tmp_path: Path) -> None:
     ],
     ids=["huge", "negative", "overflow", "odd"],
 )
-async def test_retry_info_is_obeyed_within_the_policy(tmp_path: Path, delay: Duration, longest_s: float) -> None:
+async def test_retry_info_is_obeyed_within_the_policy(on_sqlite: Borrow, delay: Duration, longest_s: float) -> None:
     """`RetryInfo` moves the next attempt, never beyond the policy's longest delay, and never breaks anything (L1)."""
     info = error_details_pb2.RetryInfo(retry_delay=delay)
     later = Reply(code=Code.UNAVAILABLE, trailers=(("grpc-status-details-bin", packed(info)),))
     retry = Retry(initial_delay=SOON, maximum_delay=timedelta(seconds=longest_s), total_timeout=BOUND)
     saga = Saga("patient", input=ScenarioInput)
     saga.step("a", Do(name="a"), retry=retry).compensated_by(Undo(name="a"))
-    async with raw_steps({"a": [later, Reply()]}) as steps, in_process_coordinator(tmp_path) as coordinator:
-        await coordinator.announce("raw", steps.address)
-        handle = await coordinator.client.start(saga, ScenarioInput())
+    async with raw_steps({"a": [later, Reply()]}) as steps, on_sqlite() as operator:
+        await operator.coordinator.announce("raw", steps.address)
+        handle = await operator.coordinator.client.start(saga, ScenarioInput(), saga_id=operator.saga_id)
         assert isinstance(await handle.wait(BOUND), Committed)
         first, second = (await handle.get()).intents[0].attempts
     waited_s = (second.start_time.ToMicroseconds() - first.end_time.ToMicroseconds()) / 1e6

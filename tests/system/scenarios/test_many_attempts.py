@@ -15,6 +15,7 @@ from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest
 from tests.support.api.refusals import refused
 from tests.support.scenarios.operator_client import intent_of
+from tests.support.scenarios.shared import Borrow, on_module_loop
 from tests.support.timelines.databases import sqlite_ledger
 from tests.support.timelines.participant import FAIL, OK, REFUSE
 from tests.support.timelines.sagas import GUARDED, Timeline, timeline, undoable
@@ -45,6 +46,7 @@ def definition() -> Timeline:
 
 
 @pytest.mark.slow
+@on_module_loop
 async def test_delays_and_history_stay_bounded(tmp_path: Path) -> None:
     """L1: the first 5 and the last 20 attempts are kept."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
@@ -78,12 +80,12 @@ def test_the_builder_refuses_a_cap_below_the_first_delay() -> None:
     ],
     ids=["cap-below-base", "cap-too-long", "negative", "no-duration", "overflow"],
 )
-async def test_registration_refuses_invalid_policies(tmp_path: Path, field: str, value: Duration) -> None:
+@on_module_loop
+async def test_registration_refuses_invalid_policies(on_sqlite: Borrow, field: str, value: Duration) -> None:
     silly = definition().definition()
     getattr(silly.steps[0].compensation.retry, field).CopyFrom(value)
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        assert stage.here is not None
+    async with on_sqlite() as operator:
         request = RegisterSagaDefinitionRequest(definition=silly)
-        refusal = await refused(stage.here.sagas.RegisterSagaDefinition(request))
+        refusal = await refused(operator.coordinator.sagas.RegisterSagaDefinition(request))
         assert refusal.code is grpc.StatusCode.INVALID_ARGUMENT
         assert all("steps[0].compensation.retry" in path for path in refusal.paths)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -19,12 +19,13 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.operator_client import OperatorClient, intent_of, resolution, state_of
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
+from tests.support.scenarios.shared import Borrow, on_module_loop
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
     from pathlib import Path
 
-pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive")]
+pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive"), on_module_loop]
 
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=10),
@@ -76,31 +77,36 @@ def saga_of(
 
 
 @asynccontextmanager
+async def own_coordinator(data: Path) -> AsyncGenerator[OperatorClient]:
+    """A coordinator whose only saga is "s"."""
+    async with in_process_coordinator(data) as coordinator:
+        yield OperatorClient(coordinator)
+
+
+@asynccontextmanager
 async def begun(
-    data: Path,
+    coordinator: AbstractAsyncContextManager[OperatorClient],
     saga: Saga[ScenarioInput, ScenarioOutput],
     plan: Mapping[str, list[Reply]],
-    *,
-    ledger_url: str | None = None,
 ) -> AsyncGenerator[tuple[OperatorClient, RawSteps]]:
-    """Start a coordinator, a scripted participant and saga "s"."""
-    given = {} if ledger_url is None else {"ledger_url": ledger_url}
-    async with raw_steps(plan) as steps, in_process_coordinator(data, **given) as coordinator:
-        await coordinator.announce("raw", steps.address)
-        await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
-        yield OperatorClient(coordinator), steps
+    """Start a scripted participant and the operator's saga."""
+    async with raw_steps(plan) as steps, coordinator as operator:
+        await operator.coordinator.announce("raw", steps.address)
+        await operator.coordinator.client.start(saga, ScenarioInput(), saga_id=operator.saga_id)
+        yield operator, steps
 
 
-async def test_a_retry_gives_a_fresh_budget(tmp_path: Path) -> None:
+async def test_a_retry_gives_a_fresh_budget(on_sqlite: Borrow) -> None:
     """L1: a retriable step that was parked is called again with its key, and the saga commits."""
-    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("PR"), {"b": [NO]}) as (operator, steps):
         letter = await operator.open_letter("b")
         steps.plan["b/action"] = [Reply()]
         answered = await operator.retry(letter)
         assert not answered.attention_required
         ended = await operator.wait_for_state("COMMITTED")
         assert [each.HasField("close_time") for each in ended.dead_letters] == [True]
-        assert {seen.metadata["idempotency-key"] for seen in steps.calls("b/action")} == {"s/b/action"}
+        keys = {seen.metadata["idempotency-key"] for seen in steps.calls("b/action")}
+        assert keys == {f"{operator.saga_id}/b/action"}
         (entry,) = await operator.audit()
         assert (entry.verb, entry.claimed_actor, entry.reason) == ("RetryDeadLetter", "ada", "it is back")
         assert entry.actor.startswith("unauthenticated:ipv4:127.0.0.1:")
@@ -109,9 +115,9 @@ async def test_a_retry_gives_a_fresh_budget(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeline
-async def test_resolved_retriable_step_lets_saga_commit(ledger_url: str, tmp_path: Path) -> None:
+async def test_resolved_retriable_step_lets_saga_commit(on_each_database: Borrow) -> None:
     """S3."""
-    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}, ledger_url=ledger_url) as (operator, steps):
+    async with begun(on_each_database(), saga_of("PR"), {"b": [NO]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.stub.ResolveDeadLetter(resolution(letter, "HAPPENED")))
         assert (refusal.code, refusal.reason, refusal.paths) == (
@@ -138,17 +144,17 @@ async def test_resolved_retriable_step_lets_saga_commit(ledger_url: str, tmp_pat
 
 
 @pytest.mark.timeline
-async def test_waived_retriable_step_is_skipped(ledger_url: str, tmp_path: Path) -> None:
-    async with begun(tmp_path, saga_of("PRR"), {"b": [NO]}, ledger_url=ledger_url) as (operator, _):
+async def test_waived_retriable_step_is_skipped(on_each_database: Borrow) -> None:
+    async with begun(on_each_database(), saga_of("PRR"), {"b": [NO]}) as (operator, _):
         await operator.resolve(await operator.open_letter("b"), "DID_NOT_HAPPEN")
         ended = await operator.wait_for_state("COMMITTED")
         assert intent_of(ended, "b").resolved_by == "ada"
 
 
 @pytest.mark.timeline
-async def test_a_compensation_that_did_not_happen_is_still_owed(ledger_url: str, tmp_path: Path) -> None:
+async def test_a_compensation_that_did_not_happen_is_still_owed(on_each_database: Borrow) -> None:
     """S4: that resolution is refused. Only a manual compensation settles the step."""
-    async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}, ledger_url=ledger_url) as (operator, _):
+    async with begun(on_each_database(), saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
         letter = await operator.open_letter("a", "compensation")
         failed = await operator.wait_for_state("COMPENSATION_FAILED")
         assert failed.compensations_owed == 1
@@ -161,9 +167,9 @@ async def test_a_compensation_that_did_not_happen_is_still_owed(ledger_url: str,
 
 
 @pytest.mark.timeline
-async def test_an_unknown_action_that_happened_is_compensated(ledger_url: str, tmp_path: Path) -> None:
+async def test_an_unknown_action_that_happened_is_compensated(on_each_database: Borrow) -> None:
     """S4: the compensation uses the response that the operator supplies."""
-    async with begun(tmp_path, saga_of("CC", by_key=False), {"b": [LOST]}, ledger_url=ledger_url) as (operator, steps):
+    async with begun(on_each_database(), saga_of("CC", by_key=False), {"b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         await operator.wait_for_state("COMPENSATION_FAILED")
         assert not steps.calls("b/compensation"), "nothing is undone with an empty id"
@@ -175,11 +181,9 @@ async def test_an_unknown_action_that_happened_is_compensated(ledger_url: str, t
 
 
 @pytest.mark.timeline
-async def test_second_operator_finds_dead_letter_closed(ledger_url: str, tmp_path: Path) -> None:
-    async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO, NO, Reply()]}, ledger_url=ledger_url) as (
-        operator,
-        steps,
-    ):
+async def test_second_operator_finds_dead_letter_closed(on_each_database: Borrow) -> None:
+    plan = {"b": [NO], "undo_a": [NO, NO, Reply()]}
+    async with begun(on_each_database(), saga_of("CC"), plan) as (operator, steps):
         letter = await operator.open_letter("a", "compensation")
         await operator.retry(letter)
         assert await operator.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "DEAD_LETTER_CLOSED")
@@ -191,10 +195,10 @@ async def test_second_operator_finds_dead_letter_closed(ledger_url: str, tmp_pat
 
 
 @pytest.mark.timeline
-async def test_retries_after_terminate_keep_compensation_order(ledger_url: str, tmp_path: Path) -> None:
+async def test_retries_after_terminate_keep_compensation_order(on_each_database: Borrow) -> None:
     """S5."""
     plan = {"c": [Reply(delay_s=30)]}
-    async with begun(tmp_path, saga_of("CCC"), plan, ledger_url=ledger_url) as (operator, steps):
+    async with begun(on_each_database(), saga_of("CCC"), plan) as (operator, steps):
         await operator.once(lambda saga: len(saga.intents) == 3)
         assert state_of(await operator.terminate()) == "COMPENSATION_FAILED"
         failed = await operator.wait_for_state("COMPENSATION_FAILED")
@@ -215,9 +219,9 @@ async def test_retries_after_terminate_keep_compensation_order(ledger_url: str, 
 
 
 @pytest.mark.slow
-async def test_pivot_resolved_as_not_happened_rolls_back(tmp_path: Path) -> None:
+async def test_pivot_resolved_as_not_happened_rolls_back(on_sqlite: Borrow) -> None:
     """S6."""
-    async with begun(tmp_path, saga_of("CP"), {"b": [LOST]}) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("CP"), {"b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.abort())
         assert (refusal.code, refusal.reason) == (REFUSED, "PAST_POINT_OF_NO_RETURN")
@@ -230,9 +234,9 @@ async def test_pivot_resolved_as_not_happened_rolls_back(tmp_path: Path) -> None
 
 
 @pytest.mark.timeline
-async def test_abort_is_idempotent(ledger_url: str, tmp_path: Path) -> None:
+async def test_abort_is_idempotent(on_each_database: Borrow) -> None:
     """S10: it leaves one audit entry."""
-    async with begun(tmp_path, saga_of("CC", retry=LONG), {"b": [LOST]}, ledger_url=ledger_url) as (operator, steps):
+    async with begun(on_each_database(), saga_of("CC", retry=LONG), {"b": [LOST]}) as (operator, steps):
         await operator.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         answers = [await operator.abort(), await operator.abort()]
         assert all(each.abort_requested for each in answers)
@@ -244,13 +248,13 @@ async def test_abort_is_idempotent(ledger_url: str, tmp_path: Path) -> None:
         assert len(steps.calls("b/compensation")) == 1, "it counts as may-have-happened"
 
 
-async def test_run_now_skips_backoff(tmp_path: Path) -> None:
-    async with begun(tmp_path, saga_of("C", retry=LONG), {"a": [LOST, Reply()]}) as (operator, steps):
+async def test_run_now_skips_backoff(on_sqlite: Borrow) -> None:
+    async with begun(on_sqlite(), saga_of("C", retry=LONG), {"a": [LOST, Reply()]}) as (operator, steps):
         await operator.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
-        await operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="s"))
+        await operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id=operator.saga_id))
         await operator.wait_for_state("COMMITTED")
         assert len(steps.calls("a/action")) == 2
-        refusal = await refused(operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="s")))
+        refusal = await refused(operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id=operator.saga_id)))
         assert (refusal.code, refusal.reason) == (REFUSED, "SAGA_NOT_RUNNING")
 
 
@@ -266,11 +270,11 @@ async def test_run_now_skips_backoff(tmp_path: Path) -> None:
     ],
 )
 async def test_lookup_overrides_operator_resolution(
-    tmp_path: Path, lookup: Reply, found: str, reason: str, end: str
+    on_sqlite: Borrow, lookup: Reply, found: str, reason: str, end: str
 ) -> None:
     """S4."""
     plan = {"b": [LOST], "find_b": [LOST]}
-    async with begun(tmp_path, saga_of("CF", sealing=True), plan) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("CF", sealing=True), plan) as (operator, steps):
         letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [lookup]
@@ -285,9 +289,9 @@ async def test_lookup_overrides_operator_resolution(
         assert not steps.calls("b/compensation")
 
 
-async def test_manually_compensated_step_is_not_looked_up(tmp_path: Path) -> None:
+async def test_manually_compensated_step_is_not_looked_up(on_sqlite: Borrow) -> None:
     """S4: a lookup would find the action and cause a second compensation."""
-    async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
@@ -299,8 +303,8 @@ async def test_manually_compensated_step_is_not_looked_up(tmp_path: Path) -> Non
         assert len(steps.calls("a/compensation")) == 1
 
 
-async def test_refused_resolution_makes_no_lookup(tmp_path: Path) -> None:
-    async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
+async def test_refused_resolution_makes_no_lookup(on_sqlite: Borrow) -> None:
+    async with begun(on_sqlite(), saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
@@ -313,7 +317,7 @@ async def test_refused_resolution_makes_no_lookup(tmp_path: Path) -> None:
 
 async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
     """Dead letters are listed with their ids and grouped by method, reason and code."""
-    async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
+    async with begun(own_coordinator(tmp_path), saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
         letter = await operator.open_letter("a", "compensation")
         listed = await operator.stub.ListDeadLetters(pb.ListDeadLettersRequest())
         (one,), (group,) = listed.dead_letters, listed.groups
@@ -330,9 +334,8 @@ async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
         assert [node.fenced for node in nodes] == [False]
 
 
-async def test_not_found_errors_name_the_resource(tmp_path: Path) -> None:
-    async with in_process_coordinator(tmp_path) as coordinator:
-        operator = OperatorClient(coordinator)
+async def test_not_found_errors_name_the_resource(on_sqlite: Borrow) -> None:
+    async with on_sqlite() as operator:
         for call, reason in (
             (operator.retry("nothing"), "DEAD_LETTER_NOT_FOUND"),
             (operator.resolve("nothing", "HAPPENED"), "DEAD_LETTER_NOT_FOUND"),

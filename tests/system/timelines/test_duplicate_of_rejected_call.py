@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import OK, REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 
 def definition(*, pivot: bool) -> Timeline:
@@ -31,9 +27,9 @@ def definition(*, pivot: bool) -> Timeline:
 
 
 @pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
-async def test_duplicate_is_rejected_too(ledger_url: str, tmp_path: Path, *, pivot: bool) -> None:
+async def test_duplicate_is_rejected_too(new_stage: NewStage, *, pivot: bool) -> None:
     """S4: the barrier sealed the rejection, although the request could now succeed."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("b/action", REFUSE, OK)
         stage.network.does("b/action", Fate.DOUBLED)
         await stage.start(definition(pivot=pivot))
@@ -43,4 +39,4 @@ async def test_duplicate_is_rejected_too(ledger_url: str, tmp_path: Path, *, piv
         assert outcomes == [saga_pb2.OUTCOME_REJECTED_SEALED]
         assert await stage.network.deliver("b/action") == [Code.FAILED_PRECONDITION]
         assert (stage.participant.ever("b"), stage.participant.effects("a")) == (0, 0)
-        stage.verify(await stage.client.get("s"))
+        stage.verify(await stage.get())

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, SHORT, SILENT, Promise, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
 from tests.support.waiting import eventually
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 COMPENSATED, RUNNING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_RUNNING
 
@@ -48,9 +45,9 @@ def pivot_late(promise: Promise) -> Timeline:
     return saga
 
 
-async def test_an_unsealed_not_found_proves_nothing(ledger_url: str, tmp_path: Path) -> None:
+async def test_an_unsealed_not_found_proves_nothing(new_stage: NewStage) -> None:
     """S4: the step is compensated, and the barrier then rejects the late request."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.barrier.seals = False
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(GUARDED))
@@ -63,9 +60,9 @@ async def test_an_unsealed_not_found_proves_nothing(ledger_url: str, tmp_path: P
         assert (stage.participant.ever("b"), stage.participant.effects("a")) == (0, 0)
 
 
-async def test_sealed_not_found_rejects_late_request(ledger_url: str, tmp_path: Path) -> None:
+async def test_sealed_not_found_rejects_late_request(new_stage: NewStage) -> None:
     """S4: no compensation is needed."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(GUARDED))
         saga = await stage.wait_at_rest()
@@ -75,24 +72,22 @@ async def test_sealed_not_found_rejects_late_request(ledger_url: str, tmp_path: 
         assert stage.participant.ever("b") == 0
 
 
-async def test_without_a_barrier_the_end_is_unproven(ledger_url: str, tmp_path: Path) -> None:
+async def test_without_a_barrier_the_end_is_unproven(new_stage: NewStage) -> None:
     """S4: a key-only participant accepts the late request."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(KEYED))
         saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, True)
         assert Code.OK in await stage.network.deliver("b/action")
         assert stage.participant.effects("b") == 1
-        stage.verify(await stage.client.get("s"))
+        stage.verify(await stage.get())
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
-async def test_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(
-    ledger_url: str, tmp_path: Path, promise: Promise
-) -> None:
+async def test_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(new_stage: NewStage, promise: Promise) -> None:
     """S6: the pivot's requests arrive after its lookup found nothing: it happened, and nothing before it was undone."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.barrier.seals = False
         stage.network.does("p/action", Fate.LATE)
         await stage.start(pivot_late(promise))
@@ -100,13 +95,13 @@ async def test_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(
         assert saga.state == RUNNING
         assert saga.attention_required
         assert Code.OK in await stage.network.deliver("p/action")
-        stage.verify(await stage.client.get("s"))
+        stage.verify(await stage.get())
         assert (stage.participant.effects("a"), stage.participant.effects("p")) == (1, 1)
 
 
-async def test_a_sealed_not_found_proves_that_the_pivot_never_will_happen(ledger_url: str, tmp_path: Path) -> None:
+async def test_a_sealed_not_found_proves_that_the_pivot_never_will_happen(new_stage: NewStage) -> None:
     """S6: the point of no return is cleared by the proof, and the late requests are refused."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.network.does("p/action", Fate.LATE)
         await stage.start(pivot_late(GUARDED))
         saga = await stage.wait_at_rest()
@@ -115,9 +110,9 @@ async def test_a_sealed_not_found_proves_that_the_pivot_never_will_happen(ledger
         assert (stage.participant.ever("p"), stage.participant.effects("a")) == (0, 0)
 
 
-async def test_compensation_waits_for_running_duplicate(ledger_url: str, tmp_path: Path) -> None:
+async def test_compensation_waits_for_running_duplicate(new_stage: NewStage) -> None:
     """S4, S5: it gets ABORTED and is retried."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         works = asyncio.Event()
         stage.participant.does("b/action", Turn(before=works))
         stage.network.does("b/action", Fate.UNHEARD)

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 import grpc
 import pytest
 
 from amends.v1 import saga_pb2
 from tests.support.api.refusals import refused
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.participant import Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 from tests.support.waiting import eventually
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 PAST_POINT = (grpc.StatusCode.FAILED_PRECONDITION, "PAST_POINT_OF_NO_RETURN")
 
@@ -31,10 +28,10 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_abort_before_retriable_step_is_accepted(ledger_url: str, tmp_path: Path) -> None:
+async def test_abort_before_retriable_step_is_accepted(new_stage: NewStage) -> None:
     """S6, S10."""
     works = asyncio.Event()
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("a/action", Turn(before=works))
         await stage.start(definition())
         await eventually(lambda: bool(stage.journal.begun("a")), what="a is in flight")
@@ -46,18 +43,18 @@ async def test_abort_before_retriable_step_is_accepted(ledger_url: str, tmp_path
         assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)
 
 
-async def test_abort_after_retriable_intent_is_refused(ledger_url: str, tmp_path: Path) -> None:
+async def test_abort_after_retriable_intent_is_refused(new_stage: NewStage) -> None:
     """S6, S10."""
     works = asyncio.Event()
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("r/action", Turn(before=works))
         await stage.start(definition())
         await eventually(lambda: bool(stage.journal.begun("r")), what="r is in flight")
-        before = await stage.client.get("s")
+        before = await stage.get()
         for _ in range(2):
             refusal = await refused(stage.operator.abort())
             assert (refusal.code, refusal.reason) == PAST_POINT
-        assert await stage.client.get("s") == before
+        assert await stage.get() == before
         works.set()
         assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
         refusal = await refused(stage.operator.abort())

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from amends import Guarantee
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import MISSING
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, LONG, SHORT, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 
 def definition() -> Timeline:
@@ -29,9 +25,9 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_compensation_elsewhere_is_unproven(ledger_url: str, tmp_path: Path) -> None:
+async def test_compensation_elsewhere_is_unproven(new_stage: NewStage) -> None:
     """S4: a barrier does not span participants, so the late action takes effect."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.network.does("b/action", Fate.LATE)
         stage.participant.does("b/compensation", MISSING)
         await stage.start(definition())
@@ -45,7 +41,7 @@ async def test_compensation_elsewhere_is_unproven(ledger_url: str, tmp_path: Pat
         assert stage.network.targets["a/compensation"] == {"same"}
         assert Code.OK in await stage.network.deliver("b/action")
         assert stage.participant.effects("b") == 1
-        stage.verify(await stage.client.get("s"))
+        stage.verify(await stage.get())
 
 
 def looked_up_elsewhere() -> Timeline:
@@ -57,9 +53,9 @@ def looked_up_elsewhere() -> Timeline:
     return saga
 
 
-async def test_the_seal_of_another_participant_proves_nothing(ledger_url: str, tmp_path: Path) -> None:
+async def test_the_seal_of_another_participant_proves_nothing(new_stage: NewStage) -> None:
     """S4: only the action's own participant can promise never to run it."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(looked_up_elsewhere())
         saga = await stage.wait_at_rest()
@@ -71,4 +67,4 @@ async def test_the_seal_of_another_participant_proves_nothing(ledger_url: str, t
         }
         assert Code.OK in await stage.network.deliver("b/action")
         assert stage.participant.effects("b") == 1
-        stage.verify(await stage.client.get("s"))
+        stage.verify(await stage.get())

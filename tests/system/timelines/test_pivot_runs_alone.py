@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import grpc
 import pytest
 
@@ -11,12 +9,10 @@ from amends import DefinitionError
 from amends.v1 import saga_definition_pb2, saga_pb2
 from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest
 from tests.support.api.refusals import refused
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.participant import REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from tests.support.timelines.stage import NewStage
 
 pytestmark = pytest.mark.timeline
 
@@ -47,11 +43,12 @@ def pulled_out(saga: Timeline, step: str, *, past_the_pivot: bool) -> saga_defin
 
 @pytest.mark.parametrize("step", ["b", "q"])
 @pytest.mark.parametrize("past_the_pivot", [False, True])
+@on_module_loop
 async def test_registration_refuses_step_parallel_to_pivot(
-    ledger_url: str, tmp_path: Path, step: str, *, past_the_pivot: bool
+    new_stage: NewStage, step: str, *, past_the_pivot: bool
 ) -> None:
     """S6."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         assert stage.here is not None
         request = RegisterSagaDefinitionRequest(
             definition=pulled_out(definition(), step, past_the_pivot=past_the_pivot)
@@ -73,9 +70,10 @@ def test_builder_refuses_step_parallel_to_pivot() -> None:
 
 
 @pytest.mark.slow
-async def test_the_pivot_waits_for_every_branch(ledger_url: str, tmp_path: Path) -> None:
+@on_module_loop
+async def test_the_pivot_waits_for_every_branch(new_stage: NewStage) -> None:
     """S6."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("b/action", REFUSE)
         await stage.start(definition())
         saga = await stage.wait_at_rest()

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import (
     ATTEMPT,
@@ -20,12 +19,9 @@ from tests.support.timelines.sagas import (
     timeline,
     undoable,
 )
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 
 def definition(promise: Promise, fate: Fate) -> Timeline:
@@ -39,11 +35,9 @@ def definition(promise: Promise, fate: Fate) -> Timeline:
 @pytest.mark.slow
 @pytest.mark.parametrize("promise", [GUARDED, KEYED, UNPROMISED], ids=["barrier", "key", "none"])
 @pytest.mark.parametrize("fate", [Fate.DROPPED, Fate.UNHEARD])
-async def test_pivot_parks_and_nothing_is_compensated(
-    ledger_url: str, tmp_path: Path, promise: Promise, fate: Fate
-) -> None:
+async def test_pivot_parks_and_nothing_is_compensated(new_stage: NewStage, promise: Promise, fate: Fate) -> None:
     """S6: the saga stays RUNNING, whether or not the pivot ran."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.network.does("p/action", fate)
         await stage.start(definition(promise, fate))
         saga = await stage.wait_at_rest()

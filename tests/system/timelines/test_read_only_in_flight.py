@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 
 from amends.v1 import saga_pb2
 from tests.support.scenarios.operator_client import intent_of
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
 from tests.support.waiting import eventually
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 GRACE_S = 20.0
 SOON_S = 5.0
@@ -34,9 +31,9 @@ def definition() -> Timeline:
 
 
 @pytest.mark.parametrize("fates", [(Fate.HELD,), (Fate.DROPPED, Fate.HELD)], ids=["first", "after-an-unknown-one"])
-async def test_read_only_call_is_dropped_immediately(ledger_url: str, tmp_path: Path, fates: tuple[Fate, ...]) -> None:
+async def test_read_only_call_is_dropped_immediately(new_stage: NewStage, fates: tuple[Fate, ...]) -> None:
     """S4, S5, S10: it needs no grace period, lookup or dead letter."""
-    async with staged(ledger_url, tmp_path, abort_grace_s=GRACE_S) as stage:
+    async with new_stage(abort_grace_s=GRACE_S) as stage:
         stage.network.does("q/action", *fates)
         await stage.start(definition())
         await eventually(lambda: len(stage.journal.begun("q")) == len(fates), what="q is in flight")

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 import pytest
 
 from amends import CompensationFailurePolicy, Saga
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.participant import OK, REFUSE, Turn
 from tests.support.timelines.sagas import GUARDED, SHORT, Timeline, undoable
-from tests.support.timelines.stage import Stage, staged
+from tests.support.timelines.stage import NewStage, Stage
 from tests.support.waiting import eventually
 from timeline.v1.timeline_pb2 import TimelineInput
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 COMPENSATED, COMPENSATING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATING
 FAILED = saga_pb2.Saga.STATE_COMPENSATION_FAILED
@@ -50,19 +47,19 @@ def undone(stage: Stage) -> list[str]:
 
 
 @pytest.mark.parametrize("how", ["resolved", "retried"])
-async def test_continue_compensates_past_dead_letter(ledger_url: str, tmp_path: Path, how: str) -> None:
+async def test_continue_compensates_past_dead_letter(new_stage: NewStage, how: str) -> None:
     """S4, S5: the saga is COMPENSATED only when both are settled."""
     works = asyncio.Event()
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("d/action", REFUSE)
         stage.participant.does("b/compensation", REFUSE)
         stage.participant.does("a/compensation", Turn(before=works))
         await stage.start(definition(CONTINUE))
         await eventually(lambda: bool(stage.journal.begun("a", "compensation")), what="the oldest is being undone")
-        waits = await stage.client.get("s")
+        waits = await stage.get()
         assert (waits.state, waits.compensations_owed, waits.attention_required) == (COMPENSATING, 2, True)
         await settle(stage, how)
-        assert (await stage.client.get("s")).state == COMPENSATING
+        assert (await stage.get()).state == COMPENSATING
         works.set()
         saga = await stage.once(lambda saga: saga.state == COMPENSATED)
         stage.verify(saga)
@@ -71,10 +68,10 @@ async def test_continue_compensates_past_dead_letter(ledger_url: str, tmp_path: 
 
 
 @pytest.mark.parametrize("how", ["resolved", "retried"])
-async def test_halt_blocks_earlier_compensations(ledger_url: str, tmp_path: Path, how: str) -> None:
+async def test_halt_blocks_earlier_compensations(new_stage: NewStage, how: str) -> None:
     """S4, S5: they wait for the dead letter and for running parallel compensations."""
     works = asyncio.Event()
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("d/action", REFUSE)
         stage.participant.does("b/compensation", REFUSE)
         stage.participant.does("c/compensation", Turn(before=works))
@@ -90,9 +87,9 @@ async def test_halt_blocks_earlier_compensations(ledger_url: str, tmp_path: Path
 
 
 @pytest.mark.slow
-async def test_halt_waits_for_operator(ledger_url: str, tmp_path: Path) -> None:
+async def test_halt_waits_for_operator(new_stage: NewStage) -> None:
     """S4: the saga is COMPENSATION_FAILED and counts the compensations owed."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("d/action", REFUSE)
         stage.participant.does("b/compensation", REFUSE)
         await stage.start(definition(HALT))

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.participant import OK, REFUSE, Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, REFUSALS, Promise, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import SEAL, Code, Result
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 SEALED = Turn(instead=Result(code=Code.NOT_FOUND, text="never", trailers=SEAL))
 
@@ -30,9 +26,9 @@ def definition(promise: Promise) -> Timeline:
 
 
 @pytest.mark.parametrize("refusal", [REFUSE, SEALED], ids=["refused", "sealed"])
-async def test_rejected_step_is_retried_then_parked(ledger_url: str, tmp_path: Path, refusal: Turn) -> None:
+async def test_rejected_step_is_retried_then_parked(new_stage: NewStage, refusal: Turn) -> None:
     """S3, S6: nothing is compensated."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("r/action", refusal)
         await stage.start(definition(KEYED))
         saga = await stage.wait_at_rest()
@@ -44,9 +40,9 @@ async def test_rejected_step_is_retried_then_parked(ledger_url: str, tmp_path: P
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
-async def test_saga_commits_once_step_is_accepted(ledger_url: str, tmp_path: Path, promise: Promise) -> None:
+async def test_saga_commits_once_step_is_accepted(new_stage: NewStage, promise: Promise) -> None:
     """S3: a barrier never seals a retriable step's rejection."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("r/action", REFUSE, REFUSE, OK)
         await stage.start(definition(promise))
         assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import FAIL, OK, REFUSE, Turn
 from tests.support.timelines.sagas import GUARDED, KEYED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import Stage, staged
+from tests.support.timelines.stage import NewStage, Stage
 from tests.support.timelines.stores import Code
 from tests.support.waiting import eventually
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 COMPENSATED, COMPENSATING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATING
 GRACE_S = 0.5
@@ -53,10 +50,10 @@ async def begin_to_roll_back(stage: Stage, how: str, until: asyncio.Event) -> No
 
 @pytest.mark.parametrize("how", ["abort", "sibling"])
 @pytest.mark.parametrize("landing", [OK, REFUSE, FAIL], ids=["succeeds", "refused", "lost"])
-async def test_compensations_wait_for_in_flight_call(ledger_url: str, tmp_path: Path, how: str, landing: Turn) -> None:
+async def test_compensations_wait_for_in_flight_call(new_stage: NewStage, how: str, landing: Turn) -> None:
     """S4, S5, S10: the call is then compensated if it may have run, and never retried."""
     lands, refused = asyncio.Event(), asyncio.Event()
-    async with staged(ledger_url, tmp_path, abort_grace_s=20) as stage:
+    async with new_stage(abort_grace_s=20) as stage:
         stage.participant.does("b/action", Turn(before=lands, instead=landing.instead))
         await begin_to_roll_back(stage, how, refused)
         assert not [entry for entry in stage.journal.read() if entry.direction == "compensation"]
@@ -72,9 +69,9 @@ async def test_compensations_wait_for_in_flight_call(ledger_url: str, tmp_path: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["abort", "sibling"])
-async def test_call_is_cancelled_after_grace_period(ledger_url: str, tmp_path: Path, how: str) -> None:
+async def test_call_is_cancelled_after_grace_period(new_stage: NewStage, how: str) -> None:
     """S4, S5: it is compensated, and the barrier rejects the late request."""
-    async with staged(ledger_url, tmp_path, abort_grace_s=GRACE_S) as stage:
+    async with new_stage(abort_grace_s=GRACE_S) as stage:
         stage.network.does("b/action", Fate.HELD)
         await begin_to_roll_back(stage, how, asyncio.Event())
         begun_s = time.monotonic()
@@ -87,12 +84,12 @@ async def test_call_is_cancelled_after_grace_period(ledger_url: str, tmp_path: P
         assert stage.participant.ever("b") == 0
 
 
-async def test_an_abort_while_the_only_call_is_in_flight(ledger_url: str, tmp_path: Path) -> None:
+async def test_an_abort_while_the_only_call_is_in_flight(new_stage: NewStage) -> None:
     """S10: the abort is accepted, also when repeated before and after the end."""
     lands = asyncio.Event()
     saga = timeline("v08-alone")
     undoable(saga, "a", KEYED, retry=LONG)
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage(abort_grace_s=20) as stage:
         stage.participant.does("a/action", Turn(before=lands))
         await stage.start(saga)
         await eventually(lambda: bool(stage.journal.begun("a")), what="a is in flight")

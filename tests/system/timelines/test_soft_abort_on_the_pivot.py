@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import OK, Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, SILENT, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.stage import NewStage
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-pytestmark = pytest.mark.timeline
+pytestmark = [pytest.mark.timeline, on_module_loop]
 
 ASKS = Turn(abort="the stock is wrong after all")
 
@@ -32,11 +29,9 @@ def definition(timeout: timedelta = ATTEMPT) -> Timeline:
 
 @pytest.mark.parametrize("step", ["p", "r"])
 @pytest.mark.parametrize("fates", [(Fate.PASS,), (Fate.UNHEARD, Fate.PASS)], ids=["heard", "repeated"])
-async def test_late_abort_only_opens_dead_letter(
-    ledger_url: str, tmp_path: Path, step: str, fates: tuple[Fate, ...]
-) -> None:
+async def test_late_abort_only_opens_dead_letter(new_stage: NewStage, step: str, fates: tuple[Fate, ...]) -> None:
     """S6: the saga commits, also when the abort comes with a retried call."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does(f"{step}/action", ASKS)
         stage.network.does(f"{step}/action", *fates)
         await stage.start(definition(ATTEMPT if fates == (Fate.PASS,) else SILENT))
@@ -49,9 +44,9 @@ async def test_late_abort_only_opens_dead_letter(
         ]
 
 
-async def test_abort_before_pivot_rolls_back(ledger_url: str, tmp_path: Path) -> None:
+async def test_abort_before_pivot_rolls_back(new_stage: NewStage) -> None:
     """S4: the requesting step is compensated too."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with new_stage() as stage:
         stage.participant.does("a/action", ASKS, OK)
         await stage.start(definition())
         saga = await stage.wait_at_rest()
