@@ -10,6 +10,7 @@ PostgreSQL refuses to run as root, so the server then runs as `nobody`.
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import os
 import pwd
@@ -49,6 +50,9 @@ lc_messages = 'C'
 
 Connection = psycopg.Connection[tuple[object, ...]]
 
+_new_clusters: dict[Path, Path] = {}
+"""For each package, a folder with the output of `initdb`. Copying it is much cheaper than running `initdb` again."""
+
 
 def find_package() -> Path | None:
     """Return the package's folder without importing it, or None if it has no binaries."""
@@ -72,13 +76,13 @@ class PostgresServer:
         self.folder = Path(tempfile.mkdtemp(prefix="amends-postgres-"))
         if self._account is not None:
             os.chown(self.folder, self._account.pw_uid, self._account.pw_gid)
-        package = self._readable_copy(package)
-        self._binaries = package / "pginstall" / "bin" if (package / "pginstall").exists() else package / "bin"
+        readable = self._readable_copy(package)
+        self._binaries = readable / "pginstall" / "bin" if (readable / "pginstall").exists() else readable / "bin"
         self._process: subprocess.Popen[bytes] | None = None
         self._numbers = itertools.count(1)
         self.port = 0
         if primary is None:
-            self._initialize()
+            self._initialize(package)
         else:
             self._copy(primary, "data", "--write-recovery-conf")
         self._major = int((self.folder / "data" / "PG_VERSION").read_text())
@@ -113,13 +117,8 @@ class PostgresServer:
         self._administer(f"DROP DATABASE IF EXISTS {name} {'WITH (FORCE)' if self._major >= 13 else ''}")
 
     def end_sessions(self, database: str) -> None:
-        query = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s"
         with closing(self.connect("postgres")) as connection:
-            eventually_blocking(
-                lambda: not connection.execute(query, (database,)).fetchall(),
-                what="the sessions have ended",
-                bound_s=STOP_BOUND_S,
-            )
+            _end_other_sessions(connection, database)
 
     def start(self) -> None:
         """Start the server and wait until it accepts connections or exits."""
@@ -188,12 +187,21 @@ class PostgresServer:
         with closing(self.connect("postgres")) as connection:
             connection.execute(statement.encode())
 
-    def _initialize(self) -> None:
+    def _initialize(self, package: Path) -> None:
         data = self.folder / "data"
-        options = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
+        if package in _new_clusters:
+            shutil.copytree(_new_clusters[package], data)
+            if self._account is not None:
+                for path in (data, *data.rglob("*")):
+                    os.chown(path, self._account.pw_uid, self._account.pw_gid)
+            return
+        options = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync", "--wal-segsize=1"]
         initializing = self.spawn(["initdb", "-D", str(data), *options])
         assert initializing.wait(START_BOUND_S) == 0, self.log()
         (data / "postgresql.auto.conf").write_text(CONFIGURATION)
+        kept = Path(tempfile.mkdtemp(prefix="amends-initdb-"))
+        atexit.register(shutil.rmtree, kept)
+        _new_clusters[package] = shutil.copytree(data, kept / "data")
 
     def _copy(self, source: PostgresServer, folder: str, *extra: str) -> None:
         options = ["-d", source.url("postgres"), "--checkpoint=fast", "--no-sync", *extra]
@@ -286,10 +294,19 @@ class LedgerDatabases:
         return self._free.pop() if self._free else self.server.create_database(template=self._template)
 
     def give_back(self, name: str) -> None:
-        self.server.end_sessions(name)
         with closing(self.server.connect(name)) as connection:
+            _end_other_sessions(connection, name)
             connection.execute(self._empty)
         self._free.append(name)
+
+
+def _end_other_sessions(connection: Connection, database: str) -> None:
+    query = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s AND pid <> pg_backend_pid()"
+    eventually_blocking(
+        lambda: not connection.execute(query, (database,)).fetchall(),
+        what="the sessions have ended",
+        bound_s=STOP_BOUND_S,
+    )
 
 
 def _children_of(process_id: int) -> list[int]:
