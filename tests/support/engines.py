@@ -1,16 +1,20 @@
-"""Creates the SQLite files of tests, and closes their SQLAlchemy engines with all connections."""
+"""Creates the SQLite files of tests, and opens and closes their SQLAlchemy engines."""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
 from functools import cache
 from pathlib import Path
 
-from sqlalchemy import Engine, QueuePool, create_engine
+from sqlalchemy import Engine, QueuePool, create_engine, event
+from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from tests.support.waiting import eventually
+
+_shared: dict[str, Engine] = {}
 
 
 def sqlite_file(path: Path, create_tables: Callable[[Engine], None]) -> str:
@@ -27,6 +31,34 @@ def _template(create_tables: Callable[[Engine], None]) -> bytes:
         create_tables(engine)
         engine.dispose()
         return path.read_bytes()
+
+
+def skip_fsync(engine: Engine | AsyncEngine) -> None:
+    """Make a SQLite engine commit without waiting for the disk. The tests kill processes but never cut power."""
+    if engine.dialect.name == "sqlite":
+        event.listen(engine if isinstance(engine, Engine) else engine.sync_engine, "connect", _turn_off_fsync)
+
+
+def _turn_off_fsync(connection: DBAPIConnection, _record: object) -> None:
+    with closing(connection.cursor()) as cursor:
+        cursor.execute("PRAGMA synchronous = OFF")
+
+
+@contextmanager
+def outside_engine(url: str) -> Generator[Engine]:
+    """Yield an engine with which a test sets up and inspects a database.
+
+    Nested blocks for one URL share the engine. A session fixture can thus save each test a PostgreSQL connection.
+    """
+    if url in _shared:
+        yield _shared[url]
+        return
+    engine = _shared[url] = create_engine(url, pool_pre_ping=True)
+    try:
+        yield engine
+    finally:
+        del _shared[url]
+        engine.dispose()
 
 
 async def closed(engine: Engine | AsyncEngine) -> None:

@@ -18,7 +18,7 @@ from amends import outbox
 from amends.outbox.tables import OUTBOX
 from tests.support.combinations import combinations
 from tests.support.django_app import django_database
-from tests.support.engines import closed, sqlite_file
+from tests.support.engines import closed, skip_fsync, sqlite_file
 from tests.support.waiting import eventually_blocking
 
 if TYPE_CHECKING:
@@ -53,6 +53,8 @@ class Rig:
         self.sessions: Sessions = self.sync_sessions if threaded else self.async_sessions
         self.alias: str | None = None
         self.statements: list[str] = []
+        skip_fsync(self.sync_engine)
+        skip_fsync(self.async_engine)
         outbox.TABLES.create_all(self.sync_engine)
         for engine in (self.sync_engine, self.async_engine.sync_engine):
             event.listen(engine, "before_cursor_execute", self._seen)
@@ -134,7 +136,8 @@ async def rig_for(request: pytest.FixtureRequest, folder: Path) -> AsyncGenerato
         connection_created.connect(rig.watch_django)
         yield rig
         connection_created.disconnect(rig.watch_django)
-    await rig.alter(*(delete(table) for table in outbox.TABLES.sorted_tables))
+    if database != "sqlite":
+        await rig.alter(*(delete(table) for table in outbox.TABLES.sorted_tables))
     await rig.close()
 
 

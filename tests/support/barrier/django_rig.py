@@ -12,13 +12,13 @@ from types import SimpleNamespace
 from typing import Any
 
 from django.db import connections, transaction
-from sqlalchemy import create_engine
 
 import amends.django
 from shop.payments.v1.payments_pb2 import CaptureResponse
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceServicer
 from tests.support.barrier import effects, stage
 from tests.support.django_app import django_database, in_thread
+from tests.support.engines import outside_engine
 from timeline.v1 import timeline_pb2 as pb
 
 
@@ -75,12 +75,9 @@ class DjangoRig(stage.Rig):
 @asynccontextmanager
 async def django_rig_at(url: str, **options: Any) -> AsyncGenerator[DjangoRig]:
     """A rig on a database that has its tables. `options` go into its entry of `DATABASES`."""
-    outside = create_engine(url, pool_pre_ping=True)
-    try:
+    with outside_engine(url) as outside:
         async with django_database(url, **options) as alias:
             yield DjangoRig(bound=outside, outside=outside, sessions=alias)
-    finally:
-        outside.dispose()
 
 
 def _payments(alias: str, provider: effects.Provider, *, threaded: bool) -> object:

@@ -28,7 +28,7 @@ from shop.payments.v1.payments_pb2 import (
     VoidResponse,
 )
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceServicer, PaymentsServiceStub
-from tests.support.engines import closed
+from tests.support.engines import closed, outside_engine, skip_fsync
 
 # A participant serves even while its coordinator is unreachable.
 NO_COORDINATOR = "127.0.0.1:1"
@@ -240,12 +240,14 @@ class Rig:
     async def sessions(self) -> AsyncGenerator[async_sessionmaker[Any] | sessionmaker[Any]]:  # Any: any kind
         if self.threaded:
             engine = create_engine(with_driver(self.url))
+            skip_fsync(engine)
             try:
                 yield sessionmaker(engine)
             finally:
                 await closed(engine)
         else:
             async_engine = create_async_engine(with_driver(self.url, asynchronous=True))
+            skip_fsync(async_engine)
             try:
                 yield async_sessionmaker(async_engine)
             finally:
@@ -261,13 +263,9 @@ class Rig:
 
     def states(self) -> dict[str, str]:
         """The state of each of the saga's rows, by direction."""
-        engine = create_engine(with_driver(self.url))
-        try:
-            with engine.connect() as connection:
-                asked = text("SELECT direction, state FROM amends_barrier WHERE saga = :saga")
-                return {row.direction: row.state for row in connection.execute(asked, {"saga": self.saga_id})}
-        finally:
-            engine.dispose()
+        with outside_engine(with_driver(self.url)) as engine, engine.connect() as connection:
+            asked = text("SELECT direction, state FROM amends_barrier WHERE saga = :saga")
+            return {row.direction: row.state for row in connection.execute(asked, {"saga": self.saga_id})}
 
 
 def with_driver(url: str, *, asynchronous: bool = False) -> str:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from sqlalchemy import create_engine, text
+from sqlalchemy import text
 
 from tests.support.barrier.stage import Rig, Stage, make_tables, rig_at, staged
 from tests.support.combinations import combinations
-from tests.support.engines import sqlite_file
+from tests.support.engines import outside_engine, sqlite_file
 from tests.support.postgres import PostgresServer
 
 RIGS = combinations(
@@ -21,23 +21,20 @@ RIGS = combinations(
 
 
 @pytest.fixture(scope="session")
-def barred_postgres(postgres: PostgresServer) -> str:
+def barred_postgres(postgres: PostgresServer) -> Iterator[str]:
     """The URL of a database with the tables."""
     url = postgres.url(postgres.create_database()).replace("postgresql:", "postgresql+psycopg:")
-    engine = create_engine(url)
-    make_tables(engine)
-    engine.dispose()
-    return url
+    with outside_engine(url) as engine:
+        make_tables(engine)
+        yield url
 
 
 @pytest.fixture
 def empty_postgres(barred_postgres: str) -> Iterator[str]:
     """The same, emptied after the test."""
     yield barred_postgres
-    engine = create_engine(barred_postgres)
-    with engine.begin() as connection:
+    with outside_engine(barred_postgres) as engine, engine.begin() as connection:
         connection.execute(text("DELETE FROM amends_barrier; DELETE FROM amends_barrier_horizon; DELETE FROM effect"))
-    engine.dispose()
 
 
 @pytest.fixture

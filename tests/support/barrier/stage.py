@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends import ParticipantServer, barrier, current_step
 from amends_coordinator.calls.call_stream import CallStream, unary_call
-from tests.support.engines import closed
+from tests.support.engines import closed, outside_engine, skip_fsync
 from tests.support.waiting import eventually
 from timeline.v1 import timeline_pb2 as pb
 from timeline.v1.timeline_pb2_grpc import BarrierServiceServicer
@@ -286,18 +286,18 @@ class Rig:
 @asynccontextmanager
 async def rig_at(url: str, *, plain: bool, **pool: Any) -> AsyncGenerator[Rig]:  # Any: whatever an engine takes
     """A rig on a database that has its tables; `url` is for SQLAlchemy's synchronous engines."""
-    outside = create_engine(url, pool_pre_ping=True)
     bound = (
         create_engine(url, **pool)
         if plain
         else create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"), **pool)
     )
     sessions = sessionmaker(bound) if isinstance(bound, Engine) else async_sessionmaker(bound)
+    skip_fsync(bound)
     try:
-        yield Rig(bound=bound, outside=outside, sessions=sessions)
+        with outside_engine(url) as outside:
+            yield Rig(bound=bound, outside=outside, sessions=sessions)
     finally:
         await closed(bound)
-        outside.dispose()
 
 
 def make_tables(engine: Engine) -> None:

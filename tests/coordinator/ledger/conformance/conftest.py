@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 import pytest_asyncio
@@ -19,12 +18,12 @@ def pytest_collectstart(collector):
 
 
 @pytest.fixture(params=ADAPTERS)
-def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Rig:
+def rig(request: pytest.FixtureRequest) -> Rig:
     match request.param:
         case "memory":
             return MemoryRig()
         case "sqlite":
-            return SqliteRig(tmp_path)
+            return SqliteRig(request.getfixturevalue("tmp_path"))
         case _:
             return PostgresRig(request.getfixturevalue("postgres_ledger"))
 
