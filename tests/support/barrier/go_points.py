@@ -20,8 +20,8 @@ SOURCES = CHECKOUT / "participants" / "go"
 CACHE = CHECKOUT / ".go"
 NOT_TESTED = "the Go participant was not tested"
 
-FAST_BUILD_FLAGS = ("-tags=grpcnotrace", "-gcflags=all=-N -l", "-ldflags=-s -w")
-"""Skipping optimisation, symbols and gRPC's trace pages cuts a cold build by a third."""
+FAST_BUILD_FLAGS = ("-tags=grpcnotrace", "-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w")
+"""Skipping optimisation, debug information and gRPC's trace pages shortens a cold build."""
 
 MODULES_BOUND_S = 120.0
 BUILD_BOUND_S = 400.0
@@ -59,6 +59,7 @@ def _go(command: list[str], bound_s: float) -> subprocess.CompletedProcess[str] 
     environment = {
         **os.environ,
         "CGO_ENABLED": "0",
+        "GOGC": "400",  # The compiler spends less time collecting garbage.
         "GOTOOLCHAIN": "local",
         "GOFLAGS": "-modcacherw -buildvcs=false",
         "GOCACHE": os.environ.get("GOCACHE", str(CACHE / "cache")),
