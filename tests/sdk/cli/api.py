@@ -71,7 +71,8 @@ class SagaApi:
         self.refusals: dict[str, Callable[[grpc.ServicerContext], None]] = {}
         self.waits_before_end = 0
         self.page_size = 1_000
-        self._server = grpc.server(ThreadPoolExecutor(2))
+        self._threads = ThreadPoolExecutor(2)
+        self._server = grpc.server(self._threads)
         self._server.add_generic_rpc_handlers(
             [
                 grpc.method_handlers_generic_handler(
@@ -106,6 +107,7 @@ class SagaApi:
 
     def __exit__(self, *_: object) -> None:
         self._server.stop(None).wait()
+        self._threads.shutdown()
 
     def _method(
         self, answer: Callable[[Request, grpc.ServicerContext], Response], request: type[Request]

@@ -31,11 +31,12 @@ def silent_port() -> Iterator[int]:
 
 @pytest.fixture
 def other_service() -> Iterator[int]:
-    server = grpc.server(ThreadPoolExecutor(1))
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    yield port
-    server.stop(None).wait()
+    with ThreadPoolExecutor(1) as threads:
+        server = grpc.server(threads)
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        yield port
+        server.stop(None).wait()
 
 
 @pytest.fixture
