@@ -1,6 +1,7 @@
 """`client.attach` against the real engine, on virtual time."""
 
 import asyncio
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -97,6 +98,7 @@ async def test_resume_fences_every_attached_client(client, store):
 
 @rehearsed
 async def test_outage_ends_a_call_after_the_unavailable_timeout(client, store):
+    client._transport.timeouts = replace(client._transport.timeouts, unavailable_s=60)
     async with client.attach("s", create=True, idle_timeout=timedelta(days=7), timeout=timedelta(days=7)) as saga:
         store.rehearsal.kill(restart_after=timedelta(days=1))
         with pytest.raises(amends.CoordinatorUnavailableError):

@@ -172,21 +172,15 @@ async def test_step_errors(url, path, answers):
     assert [each.message for each in results[1:4]] == ["sold out", "closed", crashed]
 
 
-async def test_deadline_cancels_the_step(url, path, answers):
+async def test_deadline_cancels_a_waiting_step_and_fails_one_that_blocks_the_loop(url, path, answers):
     async with amends.embedded(url, services=[desk]) as client:
         await client.run(saga_of(work), Job())
-        answer = await answer_to(client, answers, Job("hang"), timeout_s=1)
+        hung = await answer_to(client, answers, Job("hang"), timeout_s=1)
         await eventually(lambda: "cancelled" in seen, what="the step is cancelled")
-    assert (answer.outcome, answer.status_code) == ("UNKNOWN", "DEADLINE_EXCEEDED")
-    assert answer.message.startswith("no answer within")
+        blocked = await answer_to(client, answers, Job("block", "1"), timeout_s=0.5)
+    assert [(each.outcome, each.status_code) for each in (hung, blocked)] == [("UNKNOWN", "DEADLINE_EXCEEDED")] * 2
+    assert hung.message.startswith("no answer within")
     assert 0 < seen[0] < 1.1
-
-
-async def test_step_that_blocks_the_loop_misses_its_deadline(url, path, answers):
-    async with amends.embedded(url, services=[desk]) as client:
-        await client.run(saga_of(work), Job())
-        answer = await answer_to(client, answers, Job("block", "1"), timeout_s=0.5)
-    assert (answer.outcome, answer.status_code) == ("UNKNOWN", "DEADLINE_EXCEEDED")
 
 
 async def test_shutdown_cancels_the_step_and_ends_the_waiting_start(url, path):

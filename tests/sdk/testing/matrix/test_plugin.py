@@ -123,9 +123,9 @@ def test_summary_has_unfired_faults_and_calls_that_no_case_runs(tmp_path: Path) 
 
 
 def test_multiple_matrices_and_zero_stride_are_rejected(tmp_path: Path) -> None:
+    (tmp_path / "test_stride.py").write_text(TESTS + EVERY_NONE)
     output = run_pytest(tmp_path, "--collect-only", tests=TESTS + SEVERAL)
     assert "test_both is marked with several matrices: write a test for each" in output, output
-    output = run_pytest(tmp_path, "--collect-only", tests=TESTS + EVERY_NONE)
     assert "test_none: every must be a positive integer, got 0" in output, output
 
 
