@@ -62,6 +62,20 @@ def crash() -> None:
 def approve() -> None: ...
 
 
+def sign() -> None:
+    effects.append("sign")
+
+
+# Tools keep no state and are slow to build, so all agents share these.
+WORK = saga_tool(work)
+OTHER_TOOLS = (
+    saga_tool(work, name="confirm", require_confirmation=True),
+    *map(FunctionTool, (crash, cancel_order, exit_loop)),
+    LongRunningFunctionTool(approve),
+    FunctionTool(sign, require_confirmation=True),
+)
+
+
 class Model(ScriptedModel):
     """A list among the calls is made in one response. `requests` keeps what the model was shown."""
 
@@ -84,13 +98,8 @@ class Model(ScriptedModel):
 def agent(name, *calls, tool=None, says=(), **options):
     """Return an agent that makes these calls. A string stands for a call of `work`, and `confirm` needs approval."""
     script = [("work", {"name": each}) if isinstance(each, str) else each for each in calls]
-    tools = [tool or saga_tool(work), saga_tool(work, name="confirm", require_confirmation=True), crash, cancel_order]
-    tools += [exit_loop, LongRunningFunctionTool(approve), FunctionTool(sign, require_confirmation=True)]
+    tools = [tool or WORK, *OTHER_TOOLS]
     return LlmAgent(name=name, model=Model(calls=script, texts=list(says)), tools=tools, **options)
-
-
-def sign() -> None:
-    effects.append("sign")
 
 
 def never(event):
