@@ -14,15 +14,17 @@ from tests.support.definitions.protos import compile_protos, load_strictly
 pytestmark = pytest.mark.unit
 
 PROTO2, PROTO3, EDITION = 'syntax = "proto2";', 'syntax = "proto3";', 'edition = "2023";'
+IMPORTS = {"google.longrunning": "google/longrunning/operations.proto", "amends.v1": "amends/v1/annotations.proto"}
+"""By package. Compiling these takes most of a test's time, so a proto imports only those that it uses."""
 
 
 def builder(source, target, syntax=PROTO3, returns="A", options=""):
     """Return a saga whose input has the `source` fields, and two methods whose request has the `target` fields."""
-    text = f"""import "google/longrunning/operations.proto"; import "amends/v1/annotations.proto";
-        message A {{}} message B {{}} enum E {{ E0 = 0; E1 = 1; }} enum F {{ F0 = 0; }}
+    text = f"""message A {{}} message B {{}} enum E {{ E0 = 0; E1 = 1; }} enum F {{ F0 = 0; }}
         message In {{ {source} }} message Req {{ {target} }}
         service S {{ rpc Create(Req) returns ({returns}) {{ {options} }} rpc Delete(Req) returns (A); }}"""
-    pool = load_strictly(compile_protos(syntax, s=text).file)
+    imports = "".join(f'import "{file}";' for package, file in IMPORTS.items() if package in text)
+    pool = load_strictly(compile_protos(syntax, s=imports + text).file)
     return Saga("s", input=GetMessageClass(pool.FindMessageTypeByName("In"))), *(
         Method(f"S/{rpc.name}", rpc, GetMessageClass(rpc.input_type), GetMessageClass(rpc.output_type))
         for rpc in pool.FindServiceByName("S").methods
