@@ -52,11 +52,13 @@ class Shop(Store):
 
 @pytest.fixture
 async def shop(tmp_path):
+    """The ledger is in memory and checkpoints are not synced to disk. No test here stops the coordinator."""
     shop = Shop()
     async with (
-        in_process_coordinator(tmp_path) as node,
+        in_process_coordinator(tmp_path, ledger_url="memory:") as node,
         AsyncSqliteSaver.from_conn_string(str(tmp_path / "graph.db")) as shop.saver,
     ):
+        await shop.saver.conn.execute("PRAGMA synchronous = OFF")
         shop.client, server = node.client, ParticipantServer("store", coordinator=node.address)
         server.add(shop.service)
         async with server:
