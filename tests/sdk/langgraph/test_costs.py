@@ -11,6 +11,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 
 from amends.langgraph import current_saga
+from amends.langgraph._resumes import lease
 from amends.langgraph._tasks.records import Records
 from tests.sdk.langgraph.nodes import State, buy
 from tests.support.client.orders import Item, take
@@ -48,6 +49,7 @@ async def test_each_further_tool_call_costs_the_same(shop, monkeypatch, layout):
         original = getattr(owner, name)
         monkeypatch.setattr(owner, name, counted)
 
+    monkeypatch.setattr(lease, "RENEW_S", 3_600)  # On a busy machine, a renewal would add its reads to a run.
     count(Records, "last")
     for calls in (2, 6, 10):
         shop.saver = InMemorySaver(serde=JsonPlusSerializer())
