@@ -10,6 +10,8 @@ from datetime import timedelta
 from amends import Committed, DeadLetterNotice, Rejected, Retry, Saga, Service, current_step, not_
 
 MINUTE = timedelta(minutes=1)
+BRIEF = Retry(total_timeout=6 * MINUTE)
+"""The default of an hour is slow to simulate. `shipment` keeps it, so that its parents time out while it retries."""
 service = Service("children.Depot", barrier=False)
 
 
@@ -107,15 +109,15 @@ shipment.on_dead_letter(Depot.page)
 
 parcel_return = Saga("return", input=Shipped, timeout=5 * MINUTE)
 parcel_return.read_only("inspect", Depot.inspect(Parcel(parcel_return.input.city)))
-parcel_return.retriable("collect", Depot.collect(parcel_return.input))
+parcel_return.retriable("collect", Depot.collect(parcel_return.input), retry=BRIEF)
 
 notice = Saga("notice", input=Parcel, timeout=5 * MINUTE)
 notice.sleep("pause", MINUTE)
-notice.retriable("tell", Depot.tell(notice.input))
+notice.retriable("tell", Depot.tell(notice.input), retry=BRIEF)
 
 order = Saga("order", input=Order)
 ship = order.for_each("ship", order.input.parcels, shipment, compensation=parcel_return)
-order.on_dead_letter(Depot.page)
+order.on_dead_letter(Depot.page, retry=BRIEF)
 
 OSLO, ROME = Parcel("Oslo"), Parcel("Rome")
 TWO_PARCELS = Order(OSLO, [OSLO, ROME])

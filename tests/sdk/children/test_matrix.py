@@ -9,6 +9,7 @@ import pytest
 from amends import Committed, Compensated, DefinitionError, Saga
 from amends.testing import FaultMatrix, Scenario
 from tests.sdk.children.depot import (
+    BRIEF,
     MINUTE,
     OSLO,
     ROME,
@@ -30,14 +31,14 @@ BOTH = ("booked Oslo", "booked Rome")
 
 # Every other place for a child: below a child, as the pivot, after it, detached, and after a rollback.
 last_leg = Saga("last-leg", input=Parcel, timeout=10 * MINUTE)
-last_leg.step("ship", shipment(last_leg.input), compensation=Depot.collect)
+last_leg.step("ship", shipment(last_leg.input), compensation=Depot.collect, compensation_retry=BRIEF)
 journey = Saga("journey", input=Order, timeout=30 * MINUTE)
-journey.step("book", Depot.book(ROME))
+journey.step("book", Depot.book(ROME), compensation_retry=BRIEF)
 journey.pivot("leg", last_leg(journey.input.first))
 journey.retriable("notice", notice(OSLO))
 journey.retriable("later", notice.detached(ROME))
 journey.on_compensated("sorry", notice(Parcel("nobody")))
-journey.on_dead_letter(Depot.page)
+journey.on_dead_letter(Depot.page, retry=BRIEF)
 
 express = Saga("express", input=Parcel, output=Shipped, timeout=5 * MINUTE)
 sent = express.pivot("book", Depot.book(express.input))

@@ -308,7 +308,7 @@ reminder.pivot("tell", Depot.tell(OSLO))
 
 @rehearsed
 async def test_sleeps_read_their_times_from_the_input(rehearsal, depot):
-    for due, pause, days in ((300 * DAY, 2 * DAY, 302), (-DAY, -DAY, 0)):
+    for due, pause, days in ((40 * DAY, 2 * DAY, 42), (-DAY, -DAY, 0)):
         began = rehearsal.now
         assert isinstance(await rehearsal.run(reminder, Reminder(began + due, pause)), Committed)
         assert timedelta() <= rehearsal.now - began - days * DAY < MINUTE
