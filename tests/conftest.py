@@ -24,9 +24,6 @@ pytest_plugins = ("amends.testing.plugin",)
 SMALL_PRODUCT = 6
 """A `sampled` test with at most this many cases keeps them all."""
 
-GC_THRESHOLD = 50_000
-"""Allocations between two collections. Most of a test's objects are freed by then, and need no scan."""
-
 TIERS = {"fast": "not slow", "slow": "slow and not exhaustive", "exhaustive": "exhaustive"}
 """The marker expression of each `--tier`. Every test is in exactly one."""
 
@@ -168,7 +165,9 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 
 def pytest_collection_finish() -> None:
-    """Exclude the collected tests from garbage collection. Scanning them stalls the event loop of timed tests."""
+    """Exclude the collected tests from garbage collection. Scanning them stalls the event loop of timed tests.
+
+    The threshold keeps its default, because asyncio reports some failed tasks only when they are collected.
+    """
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD)
     gc.enable()

@@ -6,8 +6,9 @@ sagas, stops the coordinator or damages its ledger starts its own coordinator in
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, redirect_stderr, redirect_stdout
 from functools import partial
+from io import StringIO
 from itertools import count
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -78,6 +79,9 @@ async def _terminate_if_active(operator: OperatorClient) -> None:
 async def shared_coordinators(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[SharedCoordinators]:
     async with SharedCoordinators(tmp_path_factory) as coordinators:
         yield coordinators
+        with redirect_stdout(output := StringIO()), redirect_stderr(output):  # `no_traceback` has ended by now.
+            await coordinators.aclose()
+    assert "Traceback" not in output.getvalue(), output.getvalue()
 
 
 def borrow_on(database: str, request: pytest.FixtureRequest) -> Borrow:
