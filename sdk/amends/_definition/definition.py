@@ -105,7 +105,7 @@ def _missing_calls(steps: Sequence[Step[Any, Any]]) -> Iterator[str]:
         if has_child(step):
             yield (
                 f"step {step.name!r} can't be undone once its child has committed; pass compensation=, which may be a"
-                " saga too, or use read_only(), pivot() or retriable()"
+                " saga too, or use pivot() or retriable(), or read_only() if the child only reads"
             )
         else:
             yield (
