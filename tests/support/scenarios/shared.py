@@ -6,7 +6,13 @@ sagas, stops the coordinator or damages its ledger starts its own coordinator in
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, redirect_stderr, redirect_stdout
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    redirect_stderr,
+    redirect_stdout,
+)
 from functools import partial
 from io import StringIO
 from itertools import count
