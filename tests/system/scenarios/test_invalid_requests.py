@@ -18,13 +18,14 @@ from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.refusals import Refusal, refusal_of, refused
 from tests.support.api.samples import SERVICE, errand, scenario_files
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
+from tests.support.scenarios.shared import SharedCoordinators, on_module_loop
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
-pytestmark = [pytest.mark.scenario, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.scenario, on_module_loop]
 
 HEADERS_LIMIT_BYTES = 8_192
 LIMIT_BYTES = 32_768
@@ -32,17 +33,19 @@ NASTY = "é\0\x1b[31m" * 100
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[InProcessCoordinator]:
+async def served(
+    shared_coordinators: SharedCoordinators, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[InProcessCoordinator]:
     """A coordinator with small limits. Teardown checks that it still works and stored no refused request."""
-    folder = tmp_path_factory.mktemp("served")
-    async with in_process_coordinator(folder, payload_limit_bytes=LIMIT_BYTES, stop_grace_s=0.1) as coordinator:
-        await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
-        yield coordinator
-        assert not (await coordinator.sagas.ListSagas(pb.ListSagasRequest())).sagas
-        assert not (
-            await coordinator.registry.ListParticipants(registry_service_pb2.ListParticipantsRequest())
-        ).participants
-        assert (await coordinator.sagas.StartSaga(start())).started
+    coordinator = await shared_coordinators.enter_async_context(
+        in_process_coordinator(tmp_path_factory.mktemp("served"), payload_limit_bytes=LIMIT_BYTES, stop_grace_s=0.1)
+    )
+    await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
+    yield coordinator
+    assert not (await coordinator.sagas.ListSagas(pb.ListSagasRequest())).sagas
+    participants = await coordinator.registry.ListParticipants(registry_service_pb2.ListParticipantsRequest())
+    assert not participants.participants
+    assert (await coordinator.sagas.StartSaga(start())).started
 
 
 # Any: each field has its own type.
