@@ -22,7 +22,14 @@ from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.support.barrier.go_points import SOURCES, built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
-from tests.support.release import FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, python_path, release_tree
+from tests.support.release import (
+    FIRST_RELEASE,
+    FOURTH_RELEASE,
+    SECOND_RELEASE,
+    THIRD_RELEASE,
+    python_path,
+    release_tree,
+)
 from tests.support.scenarios.processes import Process, coordinator
 
 pytestmark = [
@@ -167,7 +174,7 @@ async def scene(tmp_path_factory, database):
     params=[
         (language, each)
         for language in ("python", "go")
-        for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE)
+        for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, FOURTH_RELEASE)
     ],
     ids="-".join,
 )

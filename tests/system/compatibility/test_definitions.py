@@ -22,5 +22,5 @@ def definition(tree):
     return bytes.fromhex(content)
 
 
-def test_derived_message_names_and_validator_digests_equal_those_of_the_release(third_release):
-    assert definition(CHECKOUT) == definition(third_release)
+def test_derived_message_names_and_validator_digests_equal_those_of_the_release(recent_release):
+    assert definition(CHECKOUT) == definition(recent_release)

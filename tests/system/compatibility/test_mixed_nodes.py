@@ -149,6 +149,7 @@ class Capped:
         self.amount = min(self.amount, 100)
 
 
+@pytest.mark.parametrize("later_release", ["second_release", "third_release"], indirect=True)
 async def test_older_node_neither_starts_signals_nor_runs_a_built_saga(later_release, postgres_database, tmp_path):
     await asyncio.to_thread(upgrade, postgres_database)
     old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(later_release))

@@ -35,8 +35,8 @@ async def stored_by(release, function, tmp_path):
             yield partial(paused_graph.run, node.address, database)
 
 
-async def test_released_graph_resumes_without_repeating_a_step(third_release, tmp_path):
-    async with stored_by(third_release, "start", tmp_path) as run:
+async def test_released_graph_resumes_without_repeating_a_step(recent_release, tmp_path):
+    async with stored_by(recent_release, "start", tmp_path) as run:
         assert paused_graph.calls == ["a", "b"]
         repeated = await run(paused_graph.order())
         assert [each.value for each in repeated.interrupts] == ["Pay whom?"]
@@ -45,8 +45,8 @@ async def test_released_graph_resumes_without_repeating_a_step(third_release, tm
     assert isinstance(resumed.values["earlier"], GraphRun)
 
 
-async def test_saga_after_a_released_rollback_charges_again(third_release, tmp_path):
-    async with stored_by(third_release, "fail", tmp_path) as run:
+async def test_saga_after_a_released_rollback_charges_again(recent_release, tmp_path):
+    async with stored_by(recent_release, "fail", tmp_path) as run:
         second = await run({"item": "cup"}, paused_graph.CHECKOUT, "second")
         failed = await run({"item": "sold-out"}, paused_graph.CHECKOUT)
     assert (second.status, paused_graph.calls) == ("committed", ["sold-out", "refund sold-out", "cup"])

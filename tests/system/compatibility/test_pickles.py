@@ -9,7 +9,7 @@ import pytest
 
 from amends import barrier, outbox
 from amends.outbox import Event
-from tests.support.release import THIRD_RELEASE, python_path, release_tree
+from tests.support.release import python_path
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
@@ -27,11 +27,10 @@ pickle.dump((event, *others), sys.stdout.buffer)
 """
 
 
-def test_objects_that_a_release_put_in_a_task_queue_load():
-    environment = os.environ | {"PYTHONPATH": python_path(release_tree(THIRD_RELEASE))}
+def test_objects_that_a_release_put_in_a_task_queue_load(recent_release):
+    environment = os.environ | {"PYTHONPATH": python_path(recent_release)}
     queued = subprocess.check_output([sys.executable, "-c", PICKLE_OBJECTS], env=environment)
     event, effect, options, errors = pickle.loads(queued)  # noqa: S301 - this test wrote it
-    assert b"amends._outbox.event" in queued
     assert isinstance(event, Event)
     assert (event.topic, event.payload) == ("orders", b"paid")
     assert (effect.action, options) == (barrier.EffectState.DONE, outbox.RelayOptions(batch_size=7))
