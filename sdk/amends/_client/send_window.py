@@ -3,7 +3,7 @@
 Sent all at once, they would expire in the coordinator's accept queue, and their retries would keep that queue full. A
 limit on calls in flight does not work, because a long poll lasts as long as its saga. So the window counts only the
 requests that the coordinator may not have accepted yet. A gRPC server accepts calls in order, so the response to a
-health check confirms every request that was sent before it.
+health check confirms every request that was sent before it on its connection.
 """
 
 from __future__ import annotations

@@ -181,10 +181,9 @@ class Transport:
         return await self._queued_attempt(send, doing, is_start=isinstance(request, OpenSagaRequest))
 
     async def _probe(self) -> None:
-        check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(_HEALTH_CHECK)
         generation, sent_s = self.failover.generation, time.monotonic()
         try:
-            await check(b"", timeout=self.timeouts.call_s)
+            await self.failover.probe(_HEALTH_CHECK, self.timeouts.call_s)
             self._probed_s = time.monotonic()
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # as in `_attempt`

@@ -143,9 +143,13 @@ async def refuse(context: Context, refusal: Refusal) -> None:
 
 @asynccontextmanager
 async def serving(
-    coordinator: SagaServiceServicer, *, port: int = 0, start_service: StartServiceServicer | None = None
+    coordinator: SagaServiceServicer,
+    *,
+    port: int = 0,
+    start_service: StartServiceServicer | None = None,
+    max_streams: int | None = None,
 ) -> AsyncGenerator[str]:
-    server = grpc.aio.server()
+    server = grpc.aio.server(options=[("grpc.max_concurrent_streams", max_streams)] if max_streams else [])
     add_SagaServiceServicer_to_server(coordinator, server)
     if start_service is not None:
         add_StartServiceServicer_to_server(start_service, server)
