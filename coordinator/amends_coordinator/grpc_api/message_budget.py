@@ -53,7 +53,8 @@ READ_COUNT = 8
 """The number of requests of unknown size that are read at once from one connection."""
 
 UNREAD_COUNT = 200
-"""A connection's further calls are read at once, so that their size is counted and they can be refused."""
+"""A host's further calls are read at once, so that their size is counted and they can be refused. A limit per
+connection would never apply, because the SDK opens another connection first."""
 
 _release_request: ContextVar[Callable[[], None] | None] = ContextVar("release_request", default=None)
 _arrival_s: ContextVar[float | None] = ContextVar("arrival_s", default=None)
@@ -83,7 +84,6 @@ class _Connection:
 
     reads: dict[object, float] = field(default_factory=dict[object, float])  # when each began, oldest first
     unread: asyncio.Lock = field(default_factory=asyncio.Lock)
-    unread_count: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     progress_s: float = 0.0
 
@@ -96,6 +96,7 @@ class RequestBudget:
         self._held_bytes = 0
         self._budget = MessageBudget(REQUEST_CAPACITY_BYTES)
         self._queued: Counter[str] = Counter()  # the requests that wait for a reservation, by peer
+        self._unread: Counter[str] = Counter()  # by host
         self._connections: WeakValueDictionary[str, _Connection] = WeakValueDictionary()  # by peer
 
     @property
@@ -110,14 +111,14 @@ class RequestBudget:
             return await context.read()
         if (connection := self._connections.get(peer := context.peer())) is None:
             connection = self._connections[peer] = _Connection()
-        if connection.unread_count >= UNREAD_COUNT:
+        if self._unread[host := peer.rsplit(":", 1)[0]] >= UNREAD_COUNT:
             return await context.read()
-        connection.unread_count += 1
+        self._unread[host] += 1
         try:
             async with connection.unread:
                 await self._wait_to_read(peer, connection, arrival_s)
         finally:
-            connection.unread_count -= 1
+            self._unread -= Counter([host])
         connection.reads[token := object()] = loop.time()
         try:
             data = await context.read()

@@ -50,6 +50,21 @@ def test_stalled_uploads_delay_a_request_by_a_constant_at_most(peers, delay_s):
     assert run(main) == pytest.approx(delay_s, abs=0.01)
 
 
+@pytest.mark.parametrize(("host", "delay_s"), [("127.0.0.1", 0), ("127.0.0.2", LONGEST_READ_S)])
+def test_connections_of_one_host_share_the_limit_of_unread_calls(host, delay_s):
+    async def main():
+        budget = RequestBudget(1 << 30)
+        peers = ["ipv4:127.0.0.1:1"] * 90 + [f"ipv4:{host}:{port}" for port in (2, 3)] * 90
+        stalled = [asyncio.create_task(budget.read(call(peer, stalls=True))) for peer in peers]
+        await asyncio.sleep(0)
+        await budget.read(call(peers[0]))
+        for task in stalled:
+            task.cancel()
+        return message_budget.request_age_s()
+
+    assert run(main) == pytest.approx(delay_s, abs=0.01)
+
+
 def test_flow_control_windows_may_grow():
     """With fixed windows, heartbeats queue behind uploads on a distant link."""
     settings = ApiSettings(host="", port=0, ledger_name="", payload_limit_bytes=1)
