@@ -48,6 +48,10 @@ DEFAULT_LEASE_S = 30.0
 MIN_RENEWAL_S = 0.05
 RECONNECT_RENEWAL_S = 0.5
 """The minimum interval between renewals caused by lost connections. A proxy may disconnect after every call."""
+NO_CAPACITY = (
+    "participant %s registers without capacity=. In a burst, calls can time out in its gRPC server's queue and run "
+    "again. Give its Announcer and interceptor the most calls that it can run at once, or capacity=0 for no limit"
+)
 ADVICE = {
     grpc.StatusCode.UNAUTHENTICATED: "pass valid credentials=; ",
     grpc.StatusCode.UNAVAILABLE: "start a coordinator there (`amends dev`) or correct coordinator=; ",
@@ -67,7 +71,8 @@ class Announcer:
         servicers: Instances of subclasses of generated `...Servicer` classes.
         services: Full names ("package.Service") of services that have no such servicer.
         descriptors: The files that define `services`, dependencies first. Defaults to the imported `_pb2` modules.
-        capacity: The most concurrent calls a coordinator sends. 0 means unlimited.
+        capacity: The most concurrent calls a coordinator sends. 0 means unlimited. So does None, but `start` then logs
+            a warning, because the coordinator cannot measure how fast your server accepts a burst.
         credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
 
     Raises:
@@ -83,14 +88,15 @@ class Announcer:
         servicers: Iterable[object] = (),
         services: Iterable[str] = (),
         descriptors: descriptor_pb2.FileDescriptorSet | None = None,
-        capacity: int = 0,
+        capacity: int | None = None,
         credentials: AnyCredentials = None,
     ) -> None:
         arguments.check_name_and_coordinator(name, coordinator)
         arguments.check_address(address)
         arguments.check_credentials(credentials)
         self._credentials = credentials
-        capacity = arguments.integer("capacity", capacity, 0, arguments.MAX_CAPACITY)
+        self._has_capacity = capacity is not None
+        capacity = arguments.integer("capacity", 0 if capacity is None else capacity, 0, arguments.MAX_CAPACITY)
         known = {
             each.name: each.descriptor for servicer in arguments.items(servicers) for each in read_servicer(servicer)
         }
@@ -127,6 +133,8 @@ class Announcer:
         """
         if self._running is not None:
             raise InvalidParticipantError(f"the announcer of participant {self._request.name} is already started")
+        if not self._has_capacity:
+            log.warning(NO_CAPACITY, self._request.name)
         self._running = Registration(self._request, coordinator=self._coordinator, credentials=self._credentials)
 
     async def announced(self) -> None:

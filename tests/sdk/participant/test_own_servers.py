@@ -8,6 +8,7 @@ import uuid
 from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import grpc
 import pytest
@@ -270,6 +271,18 @@ async def test_announcer_registers_servicers_or_service_names() -> None:
             assert (await registry.next_deregistered()).instance_id == told.instance.instance_id
             with pytest.raises(NotStartedError):
                 await announcer.announced()
+
+
+@pytest.mark.parametrize(("given", "warning_count"), [({}, 1), ({"capacity": 0}, 0), ({"capacity": 8}, 0)])
+async def test_announcer_without_capacity_warns_once_and_registers(caplog, given, warning_count):
+    registry = Registry(lease=timedelta(milliseconds=30))
+    async with serving_registry(registry) as port:
+        addresses = {"coordinator": f"127.0.0.1:{port}", "address": "127.0.0.1:7101"}
+        async with Announcer("inventory", services=[SERVICE], **addresses, **given), asyncio.timeout(LONG_S):
+            await registry.next_registered()
+            renewal = await registry.next_registered()
+    assert renewal.instance.capacity == given.get("capacity", 0)
+    assert caplog.text.count("participant inventory registers without capacity=") == warning_count
 
 
 async def test_sync_announcer_registers_and_reports_conflicts() -> None:
