@@ -43,6 +43,15 @@ _FUNCTION_NAME = r"[A-Za-z_]\w*"
 _SERVICE_NAME = rf"{_FUNCTION_NAME}(\.{_FUNCTION_NAME})+"
 
 
+class _AnySession(Protocol):
+    """A `Session` or an `AsyncSession`. It tells `(request, session)` from Django's `(self, request)`."""
+
+    def begin_nested(self) -> Any: ...
+
+
+Session = TypeVar("Session", bound=_AnySession)
+
+
 class _StepDecorator(Protocol):
     @overload
     def __call__(self, function: Callable[[Req], Coroutine[Any, Any, Res]]) -> FunctionStep[Req, Res]: ...
@@ -56,33 +65,59 @@ class _StepDecorator(Protocol):
     def __call__(self, function: Callable[[Any, Req], Res]) -> MethodStep[Req, Res, Res]: ...
 
 
+class _TransactionDecorator(Protocol):
+    """The result of `Service.transaction` with options."""
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]  # `self: Any` also fits a function, so Django's forms come last
+        self, function: Callable[[Req, Session], Coroutine[Any, Any, Res]]
+    ) -> SessionStep[Req, Res, Session]: ...
+    @overload
+    def __call__(self, function: Callable[[Req, Session], Res]) -> SessionStep[Req, Res, Session]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[Any, Req, Session], Coroutine[Any, Any, Res]]
+    ) -> SessionMethodStep[Req, Res, Session, Coroutine[Any, Any, Res]]: ...
+    @overload
+    def __call__(self, function: Callable[[Any, Req, Session], Res]) -> SessionMethodStep[Req, Res, Session, Res]: ...
+    @overload
+    def __call__(self, function: Callable[[Req], Res]) -> FunctionStep[Req, Res]: ...
+    @overload
+    def __call__(self, function: Callable[[Any, Req], Res]) -> MethodStep[Req, Res, Res]: ...
+
+
 class BarrierDatabase:
     """Base class of `amends.django.Database`, which names a barrier's database without a session factory."""
+
+    using: str | None
 
 
 class Service:
     """A gRPC service made of Python functions. It needs no proto file.
 
-        hotels = Service("travel.Hotels")
+        theatre = Service("theatre.BoxOffice", barrier=sessions)
 
-        @hotels.step
-        async def book(request: BookHotel) -> Booking: ...
+        @theatre.transaction
+        def hold(order: Order, session: Session) -> Ticket: ...
 
-        @book.compensate
-        async def cancel(request: BookHotel, booking: Booking | None) -> None: ...
+        @hold.compensate
+        def release(order: Order, ticket: Ticket | None, session: Session) -> None: ...
 
-    Pass it wherever a servicer is expected, such as `ParticipantServer.add`. If its steps are methods, pass an instance
-    of their class instead. Declare all its functions before you serve it.
+    Use `transaction` for a step that changes your database, and `step` with `amends.http.send` for one that calls an
+    API. Pass the service to `embedded` or `ParticipantServer.add`. If its steps are methods, pass an instance of their
+    class instead. Declare all its functions before you serve it.
 
     Args:
         name: The full name, "package.Service".
         barrier: The database in which the steps open their barrier: a `sessionmaker`, an `async_sessionmaker` or an
             `amends.django.Database`. A compensation then always gets the stored response, and `send` refuses a write
             outside `effect`. It also makes the promise of `ignore_database_writes`. False declares that no step uses a
-            barrier. Default: the SDK guesses from the functions' code.
+            barrier. Default: the SDK guesses from the functions' code. If the compensations of `step` functions are
+            both sync and async, pass a `sessionmaker`; the async ones may still use an `async_sessionmaker`.
         barrier_attribute: For steps that are methods, the instance's attribute that holds `barrier`, such as
             "sessions" or "store.sessions".
-        guarantee: How the functions deduplicate calls. `barrier` does not change it. Default: `Guarantee.KEY`.
+        guarantee: How the functions of `step` deduplicate calls. Default: `Guarantee.KEY`. Those of `transaction`
+            always have `Guarantee.BARRIER`.
         timeout: The default deadline of one attempt of each function. Default: 5 s.
         idempotency_window: How long the functions remember a key. Default: forever.
         concurrency: The most calls of its functions that run at once in one process. Further calls wait, which costs
@@ -175,8 +210,9 @@ class Service:
     ) -> Any:
         """Declare a sync or async function as a step. `book_room` becomes the method `BookRoom`.
 
-        The function takes a dataclass, a Pydantic model or a protobuf message, and returns one or None. It may be a
-        method, whose first parameter is `self`.
+        The function takes a dataclass, a `TypedDict`, a Pydantic model or a protobuf message, and returns one or None.
+        It may be a method, whose first parameter is `self`. It can be called twice with one key, so it must be safe to
+        repeat. For work in your own database, use `transaction`, which makes it so.
 
         `@service.step(concurrency=4, rate=5)` limits the step together with its compensation and lookup. The options
         are those of `Service`, whose own limits apply too.
@@ -188,11 +224,82 @@ class Service:
         """
         if function is None:
             return partial(self.step, concurrency=concurrency, rate=rate, aliases=aliases)
+        return self._add(function, concurrency, rate, aliases, is_transaction=False)
+
+    @overload
+    def transaction(  # type: ignore[overload-overlap]  # as in `_TransactionDecorator`
+        self, function: Callable[[Req, Session], Coroutine[Any, Any, Res]]
+    ) -> SessionStep[Req, Res, Session]: ...
+    @overload
+    def transaction(self, function: Callable[[Req, Session], Res]) -> SessionStep[Req, Res, Session]: ...
+    @overload
+    def transaction(
+        self, function: Callable[[Any, Req, Session], Coroutine[Any, Any, Res]]
+    ) -> SessionMethodStep[Req, Res, Session, Coroutine[Any, Any, Res]]: ...
+    @overload
+    def transaction(
+        self, function: Callable[[Any, Req, Session], Res]
+    ) -> SessionMethodStep[Req, Res, Session, Res]: ...
+    @overload
+    def transaction(self, function: Callable[[Req], Res]) -> FunctionStep[Req, Res]: ...
+    @overload
+    def transaction(self, function: Callable[[Any, Req], Res]) -> MethodStep[Req, Res, Res]: ...
+    @overload
+    def transaction(
+        self, *, concurrency: int | None = None, rate: float | None = None, aliases: Collection[str] = ()
+    ) -> _TransactionDecorator: ...
+    def transaction(
+        self,
+        function: Callable[..., Any] | None = None,
+        *,
+        concurrency: int | None = None,
+        rate: float | None = None,
+        aliases: Collection[str] = (),
+    ) -> Any:
+        """Declare a step that changes the service's database once, however its calls are repeated or delayed.
+
+            @theatre.transaction
+            def hold(order: Order, session: Session) -> Ticket: ...
+
+        The function and its compensation each run in one transaction of the database in `barrier=`, and take its
+        session last. Write `def` for a `sessionmaker`, and `async def` for an `async_sessionmaker`. With
+        `amends.django.Database()`, write `def` and leave out the session. Requests, methods and options are as for
+        `step`.
+
+        The transaction commits after the function returns, together with the call's key and response, so do not call
+        `commit()`. Any exception rolls it back. A repeated call gets the stored response, and the compensation runs
+        only if the action happened. The step has `Guarantee.BARRIER`, and a lookup that reads the stored response.
+
+        A step that opened `barrier.transaction` or `amends.django.atomic` itself can change to this decorator while
+        its sagas run.
+
+        Raises:
+            DefinitionError: The service names no database, the parameters do not fit it, or the name is taken.
+        """
+        if self.barrier_attribute is None and (self.barrier is None or self.barrier is False):
+            raise DefinitionError(
+                f"{self.name} names no database for a transaction: pass barrier=sessions or "
+                "barrier=amends.django.Database() to its Service"
+            )
+        if function is None:
+            return partial(self.transaction, concurrency=concurrency, rate=rate, aliases=aliases)
+        return self._add(function, concurrency, rate, aliases, is_transaction=True)
+
+    def _add(
+        self,
+        function: Callable[..., Any],
+        concurrency: int | None,
+        rate: float | None,
+        aliases: Collection[str],
+        *,
+        is_transaction: bool,
+    ) -> FunctionStep[Any, Any]:
         kind: Any = MethodStep if _signature(function, 1).is_method else FunctionStep
-        step: FunctionStep[Any, Any] = kind(self, function, self._reserve, aliases)
+        step: FunctionStep[Any, Any] = kind(self, function, self._reserve, aliases, is_transaction=is_transaction)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
         for old in self.steps:  # A notebook has run the step's cell again. The other two functions may be elsewhere.
             is_same = old.name == step.name and type(old) is kind is FunctionStep
+            is_same = is_same and old.is_transaction == is_transaction
             if is_same and _messages(old.request, old.response) == _messages(step.request, step.response):
                 step.compensation_function, step.lookup_function = old.compensation_function, old.lookup_function
         self.steps = (*(each for each in self.steps if each.name != step.name), step)
@@ -266,12 +373,12 @@ def served_methods(service: Service) -> Sequence[MethodDescriptor]:
 
 
 class FunctionStep(Generic[Req, Res]):
-    """A function that sagas can call. `Service.step` creates it.
+    """A function that sagas can call. `Service.transaction` and `Service.step` create it.
 
     Attributes:
         name: The function's name.
         aliases: Its former names.
-        function: The undecorated function, for unit tests.
+        function: The undecorated function, for unit tests. That of a transaction takes the session too.
         request: The request class.
         response: The response class.
     """
@@ -279,22 +386,28 @@ class FunctionStep(Generic[Req, Res]):
     def __init__(
         self,
         service: Service,
-        function: Callable[[Req], Any],
+        function: Callable[..., Any],
         reserve: Callable[[str, object, list[str]], None],
         aliases: Collection[str] = (),
+        *,
+        is_transaction: bool = False,
     ) -> None:
         parameters, response, _ = _signature(function, 1)
         self.service, self.function, self.name = service, function, function.__name__
-        if len(parameters) != 1 or parameters[0] in (None, NoneType) or response is None:
+        self.is_transaction = is_transaction
+        # The database of a `barrier_attribute` is unknown until an instance is served, which checks this again.
+        has_sessions = len(parameters) > 1 if service.barrier is None else callable(service.barrier)
+        self.takes_session = is_transaction and has_sessions
+        if len(parameters) != 1 + self.takes_session or parameters[0] in (None, NoneType) or response is None:
             raise DefinitionError(
-                f"step {self.name} must be annotated as (request: Request) -> Response, or -> None; a method takes "
-                "`self` first"
+                f"step {self.name} must be annotated as (request: Request{self._session_text}) -> Response, or -> "
+                "None; a method takes `self` first"
             )
         message_class(parameters[0], f"the request type of {self.name}")
         message_class(response, f"the return type of {self.name}")
         self.request: type[Req] = parameters[0]
         self.response: type[Res] = response
-        self.compensation_function: Callable[[Req, Res | None], object] | None = None
+        self.compensation_function: Callable[..., object] | None = None
         self.lookup_function: Callable[[Req], object] | None = None
         self.limits: tuple[Limit, ...] = ()
         # All three names derive from the action, so renaming the other two functions breaks no running saga.
@@ -305,6 +418,13 @@ class FunctionStep(Generic[Req, Res]):
         self._reserve_rpcs = reserve
         self._method: tuple[int, Method[..., Req, Res]] | None = None
         self._reserve("", function)
+        if is_transaction:
+            self._reserve(LOOKUP, function)
+        self.__doc__ = f"{self.name}{inspect.signature(function)}\n\n{inspect.getdoc(function) or ''}"  # for `help`
+
+    @property
+    def _session_text(self) -> str:
+        return ", session" if self.takes_session else ""
 
     def _reserve(self, prefix: str, function: object) -> None:
         self._reserve_rpcs(self.name, function, [prefix + rpc for rpc in self.rpcs])
@@ -325,8 +445,8 @@ class FunctionStep(Generic[Req, Res]):
     def __call__(self, request: Req, /) -> Call[Req, Res]:
         """Describe a call for a declared saga. This does not run the function.
 
-        The request is a reference, as in `book(trip.input)`, or a value. A dataclass may hold references, as in
-        `book(BookHotel(city=trip.input.city, nights=2))`.
+        The request is a reference, as in `book(trip.input)`, or a value. To build it from several references, prefer
+        `bind` to a dataclass that holds them, because a dataclass does not record which fields it was given.
         """
         call = Call(self.method, template_of(self.request, self.method.full_name, request))
         if not call.template.sources:
@@ -336,8 +456,7 @@ class FunctionStep(Generic[Req, Res]):
     def bind(self, request: Callable[P, Req]) -> Method[P, Req, Res]:
         """Return a method that takes the request's fields: `book.bind(BookHotel)(city=trip.input.city)`.
 
-        Use it if the class cannot hold references: a protobuf message, a Pydantic model, or a dataclass that validates
-        its fields.
+        Each field is a reference or a literal. It works for every kind of request class.
         """
         if not _is_same_type(request, self.request):
             raise DefinitionError(f"{self.name} takes {self.request.__name__}, not {request!r}")
@@ -347,22 +466,28 @@ class FunctionStep(Generic[Req, Res]):
         """Declare the function that undoes this step.
 
         It receives the action's request and response. The response is None if the outcome is unknown: the action may or
-        may not have run, so find its work by `current_step().action_key`. Behind the barrier, it gets the stored
-        response even if the reply was lost.
+        may not have run, so find its work by `current_step().action_key`.
+
+        The compensation of a `Service.transaction` runs in a transaction too, and takes the session last if the action
+        does. It runs only if the action happened, and gets the stored response even if the reply was lost.
         """
         parameters, _ = self._types_of(function, 2)
-        if not _fits(parameters, [self.request, cast("Any", self.response) | None]):
+        expected = [self.request, cast("Any", self.response) | None]
+        if len(parameters) != len(expected) + self.takes_session or not _fits(parameters[:2], expected):
             response = "None" if self.response is NoneType else f"{self.response.__name__} | None"
             raise DefinitionError(
-                f"compensation {function.__name__} must take (request: {self.request.__name__}, response: {response}); "
-                "the response is None if the outcome is unknown"
+                f"compensation {function.__name__} must take (request: {self.request.__name__}, response: {response}"
+                f"{self._session_text}); the response is None if the outcome is unknown"
             )
         self._reserve(COMPENSATE, function)
         self.compensation_function = function
         return function
 
     def lookup(self, function: Callable[[Req], Awaitable[Res | None] | Res | None]) -> Callable[[Req], Any]:
-        """Declare the function that reports an unknown outcome: the action's response, or None if it has not run."""
+        """Declare the function that reports an unknown outcome: the action's response, or None if it has not run.
+
+        A `Service.transaction` needs none. If it has one, that replaces the barrier's, and gets no session.
+        """
         parameters, response = self._types_of(function, 1)
         if self.response is NoneType:
             raise DefinitionError(f"{self.name} must return a value to have a lookup, where None means not found")
@@ -371,7 +496,9 @@ class FunctionStep(Generic[Req, Res]):
                 f"lookup {function.__name__} must be (request: {self.request.__name__}) -> "
                 f"{self.response.__name__} | None"
             )
-        self._reserve(LOOKUP, function)
+        replaces_barriers = self.is_transaction and not (self.lookup_function or self.service.is_served)
+        if not replaces_barriers:
+            self._reserve(LOOKUP, function)
         self.lookup_function = function
         return function
 
@@ -417,6 +544,37 @@ class MethodStep(FunctionStep[Req, Res], Generic[Req, Res, Result]):
             self, function: Callable[[Any, Req], Awaitable[Res | None] | Res | None]
         ) -> Callable[[Any, Req], Any]: ...
         def lookup(self, function: Any) -> Any: ...
+
+
+class SessionStep(FunctionStep[Req, Res], Generic[Req, Res, Session]):
+    """A step whose action and compensation take a session last. Only type checkers use this and the next class."""
+
+    def compensate(  # type: ignore[override]  # the function takes one more argument
+        self, function: Callable[[Req, Res | None, Session], Returned]
+    ) -> Callable[[Req, Res | None, Session], Returned]:
+        """Declare the function that undoes this step. It runs in a transaction, and only if the action happened."""
+        raise NotImplementedError
+
+
+class SessionMethodStep(MethodStep[Req, Res, Result], Generic[Req, Res, Session, Result]):
+    """A method whose action and compensation take a session last."""
+
+    @overload  # type: ignore[override]  # the method takes one more argument
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(self, instance: object, owner: type, /) -> Callable[[Req, Session], Result]: ...
+    def __get__(self, instance: object, owner: type | None = None, /) -> Any: ...  # pyright: ignore[reportIncompatibleMethodOverride]  # as above
+
+    @overload  # type: ignore[override]  # the function takes one more argument
+    def compensate(
+        self, function: Callable[[Req, Res | None, Session], Returned]
+    ) -> Callable[[Req, Res | None, Session], Returned]: ...
+    @overload
+    def compensate(
+        self, function: Callable[[Any, Req, Res | None, Session], Returned]
+    ) -> Callable[[Any, Req, Res | None, Session], Returned]: ...
+    def compensate(self, function: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]  # as above
+        """Declare the function that undoes this step. It runs in a transaction, and only if the action happened."""
 
 
 def bound_step(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[Any, Any] | None:
@@ -531,8 +689,10 @@ def _messages(*payload_types: type) -> list[Descriptor]:
 def _add_methods(
     file: FileDescriptorProto, step: FunctionStep[Any, Any], rpc: str, options: annotations_pb2.StepOptions
 ) -> None:
-    service, action = file.service[0], annotations_pb2.StepOptions()
-    action.CopyFrom(options)
+    service, options = file.service[0], copy(options)
+    if step.is_transaction:
+        options.guarantee = Guarantee.BARRIER.value
+    action = copy(options)
     request, response, empty = (f".{each.full_name}" for each in _messages(step.request, step.response, NoneType))
     methods = [("", request, response, action)]
     if step.compensation_function:
@@ -542,7 +702,7 @@ def _add_methods(
             field = both.field.add(name=name, number=number, type_name=kind)
             field.label, field.type = field.LABEL_OPTIONAL, field.TYPE_MESSAGE
         methods.append((COMPENSATE, f".{file.package}.{both.name}", empty, options))
-    if step.lookup_function:
+    if step.lookup_function or step.is_transaction:
         action.lookup = LOOKUP + rpc  # It takes the action's request type, which registration binds by name.
         methods.append((LOOKUP, request, response, options))
     names = set(product((step.service.name, *step.service.aliases), step.rpcs))

@@ -28,6 +28,8 @@ def transaction(sessions: Callable[[], Any]) -> AbstractAsyncContextManager[Any]
         async with barrier.transaction(sessions) as session:  # in a sync handler: `with` and a sessionmaker
             ...
 
+    This is for a gRPC servicer. For a function step, prefer `@service.transaction`, which opens the block itself.
+
     A repeated call gets the stored reply, and the block is skipped. The barrier commits after the handler returns, so
     `session.commit()` raises; savepoints are allowed. Raising `Rejected` inside or after the block rolls the work back.
     For compensatable and pivot steps the rejection is recorded and final. Any other exception also rolls back, and the

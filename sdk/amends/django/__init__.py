@@ -1,9 +1,8 @@
 """The barrier and transactional saga starts on the Django ORM. Needs the `django` extra.
 
-    Service(name, barrier=amends.django.Database())  # a service whose steps use the next three
-    with amends.django.atomic(): ...              # database work of an action or compensation
+    shop = Service(name, barrier=amends.django.Database())
+    @shop.transaction                             # a step on the ORM; a gRPC servicer uses `atomic` and `lookup`
     with amends.django.effect() as effect: ...    # a side effect outside the database
-    return amends.django.lookup(Reservation)      # the whole handler of a lookup
     amends.django.start_saga(checkout, cart)      # inside transaction.atomic()
 
 Add `"amends.django"` to `INSTALLED_APPS`, and run `manage.py migrate`.

@@ -143,6 +143,8 @@ def atomic(using: Any = None, *, unguarded: Collection[str] = ()) -> Any:
         with amends.django.atomic():  # or as a decorator, directly on the handler
             ...
 
+    This is for a gRPC servicer, or a step that needs `unguarded`. Otherwise prefer `@service.transaction`.
+
     A repeated call gets the stored reply, and the block is skipped. The transaction commits with the response, after
     the handler returns. Inner `transaction.atomic()` blocks are savepoints. Raising `Rejected` inside or after the
     block rolls the work back. For compensatable and pivot steps the rejection is recorded and final. Any other
@@ -184,7 +186,8 @@ def effect(using: str | None = None) -> EffectBlock:
 def lookup(response: type[T], *, using: str | None = None) -> T:
     """Reply to a lookup with the response that `atomic` stored, or with `NOT_FOUND`. The call exits the handler.
 
-    `NOT_FOUND` is sealed, so the action can no longer run, unless the step is retriable.
+    `NOT_FOUND` is sealed, so the action can no longer run, unless the step is retriable. A step with
+    `@service.transaction` has this lookup already.
 
     Args:
         response: The action's response class.

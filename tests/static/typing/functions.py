@@ -5,6 +5,8 @@ from datetime import datetime, timedelta
 from typing import assert_type
 
 from pydantic import BaseModel, Field
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from amends import DeadLetterNotice, FunctionStep, Saga, SagaClient, Service, Step, is_set, not_none
 from typed.v1.typed_pb2 import BookRequest
@@ -142,6 +144,59 @@ holiday.step("uncalled", trip)  # M24 a child without its input
 holiday.sleep("swapped", holiday.input.start)  # M25 a time for a length
 holiday.sleep("swapped", until=holiday.input.pause)  # M26 a length for a time
 holiday.on_dead_letter(lambda letter: book(Stay(letter.city)))  # M27 no such field in the notice
+
+
+@hotels.transaction
+def hold(request: Stay, session: Session) -> Booking:
+    raise NotImplementedError
+
+
+@hold.compensate
+def release(request: Stay, booking: Booking | None, session: Session) -> None: ...
+@hotels.transaction(concurrency=2)
+async def hold_async(request: Stay, session: AsyncSession) -> Booking:
+    raise NotImplementedError
+
+
+@hold_async.compensate
+async def release_async(request: Stay, booking: Booking | None, session: AsyncSession) -> None: ...
+@hotels.transaction
+def on_django(request: Stay) -> Booking:
+    raise NotImplementedError
+
+
+class Rooms:
+    @hotels.transaction
+    async def hold(self, request: Stay, session: AsyncSession) -> Booking:
+        raise NotImplementedError
+
+    @hold.compensate
+    async def release(self, request: Stay, booking: Booking | None, session: AsyncSession) -> None:
+        assert_type(await self.hold(request, session), Booking)
+
+    @hotels.transaction(rate=5)
+    def bill(self, request: Booking, session: Session) -> None: ...
+    @hotels.transaction
+    def on_django(self, request: Stay) -> Booking:
+        raise NotImplementedError
+
+    @on_django.compensate
+    def off_django(self, request: Stay, booking: Booking | None) -> None:
+        assert_type(self.on_django(request), Booking)
+
+
+assert_type(trip.step("hold", hold(trip.input)), Step[Stay, Booking])
+assert_type(trip.step("async", hold_async.bind(Stay)(city="Oslo")), Step[Stay, Booking])
+assert_type(trip.step("django", on_django(trip.input)), Step[Stay, Booking])
+assert_type(trip.step("method", Rooms.hold(trip.input)), Step[Stay, Booking])
+assert_type(trip.step("bill", Rooms.bill(room.response)), Step[Booking, None])
+assert_type(trip.step("django_method", Rooms.on_django(trip.input)), Step[Stay, Booking])
+hold.compensate(cancel)  # M28 no session
+hold.compensate(release_async)  # M29 another kind of session
+on_django.compensate(release)  # M30 a session for Django
+hotels.transaction(takes_three)  # M31 the last parameter is no session
+hold(room.response)  # M32 another request type for a transaction
+Rooms().bill(Booking(1))  # M33 a bound method needs its session
 
 
 async def run(client: SagaClient) -> None:

@@ -6,6 +6,7 @@ that the barrier lets in, refunds without checking that there was a debit. A wro
 
 import re
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -15,7 +16,7 @@ from types import SimpleNamespace
 import grpc
 import httpx
 from sqlalchemy import StaticPool, create_engine, event
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 from amends import Guarantee, Rejected, Service, TryLater, WiringFault, barrier, current_step
 from amends.http import send
@@ -197,11 +198,17 @@ class Handlers:
 
     def __init__(self, database, guard, receipt=Receipt):
         self._database, self._guard, self._receipt = database, guard, receipt
+        self._seen = ContextVar("seen", default=None)
 
-    def do(self, work):
+    def sessions(self):
+        """A session factory that records the call first. `Service.transaction` runs no code before its barrier."""
+        self._see()
+        return self._database.sessions()
+
+    def do(self, work, session=None):
         call = self._arrive(work.script, work.value if work.reads in ("id", "key", "key_uuid") else "", work.item)
         behavior = work.script.behavior_at(call.attempt, call.saga_id)
-        with self._guarded() as (connection, _):
+        with self._guarded(session) as (connection, _):
             with self._account(connection) as account:
                 receipt = self._apply(account, work, behavior)
             if behavior == "fail":
@@ -210,10 +217,10 @@ class Handlers:
                 raise Rejected("a dependency failed after the work", code=grpc.StatusCode.NOT_FOUND)
             return self._reply(work.script, receipt)
 
-    def undo(self, undo, *, has_response):
+    def undo(self, undo, *, has_response, session=None):
         call, script = self._arrive(undo.script, undo.action_key, undo.item), undo.script
         behavior = script.undo_behavior if call.attempt <= script.undo_attempts else ""
-        with self._guarded() as (connection, effect):
+        with self._guarded(session) as (connection, effect):
             if behavior == "reject" and call.attempt % 2 == 0:  # either counts as a refusal
                 raise WiringFault("as scripted", code=grpc.StatusCode.PERMISSION_DENIED)
             _refuse(behavior)
@@ -283,11 +290,11 @@ class Handlers:
         return uses.get(self._guard, False)
 
     @contextmanager
-    def _guarded(self):
+    def _guarded(self, session=None):
         """Yield the barrier's connection and its `Effect`. Either or both are None."""
         if self._uses_barrier:
-            with barrier.transaction(self._database.sessions) as session:
-                yield session.connection(), None
+            with barrier.transaction(self._database.sessions) if session is None else nullcontext(session) as opened:
+                yield opened.connection(), None
         else:
             with barrier.effect(self._database.sessions) if self._guard == "provider" else nullcontext() as effect:
                 yield None, effect
@@ -295,12 +302,17 @@ class Handlers:
     def _account(self, connection=None):
         return self._database.account(current_step().saga_id, current_step().step, connection)
 
+    def _see(self):
+        if self._seen.get() is not (call := current_step()):
+            self._seen.set(call)
+            with self._account() as account:
+                account.add("seen", detail=f"{call.direction} {call.attempt}")
+
     def _arrive(self, script, reference="", item=""):
         """Record the request, and whether its references and headers match the call."""
         call = current_step()
         own = (call.action_key, call.action_key_uuid) if call.action_key else (call.saga_id, call.key, call.key_uuid)
-        with self._account() as account:
-            account.add("seen", detail=f"{call.direction} {call.attempt}")
+        self._see()
         if reference not in ("", *own) or item not in ("", call.step):
             self._complain(f"the request has {reference!r} and {item!r}")
         if (call.header(TENANT_HEADER) or "") != script.tenant:
@@ -362,10 +374,10 @@ SERVICE_OPTIONS = {
 """The other services declare nothing, so their steps state the guarantee."""
 
 
-def _declarations(database, guard):
+def _declarations(database, guard, handlers):
     """A service whose barrier comes with a deployment cannot name it, because all its versions share one `Service`."""
     if guard in ("barrier", "provider"):
-        return {"barrier": database.sessions}
+        return {"barrier": handlers.sessions if guard == "barrier" else database.sessions}
     return {"ignore_database_writes": True} | ({"barrier": False} if guard in ("key", "none") else {})
 
 
@@ -374,9 +386,13 @@ def service_of(database, guard, *, declares=False):
 
     Without a database, the service can only be used in definitions, and `declares` must be false.
     """
-    options = SERVICE_OPTIONS.get(guard, {}) | (_declarations(database, guard) if declares else {})
-    service = Service(f"generated.{guard.title()}", **options)
     handlers = Handlers(database, guard)
+    options = SERVICE_OPTIONS.get(guard, {}) | (_declarations(database, guard, handlers) if declares else {})
+    service = Service(f"generated.{guard.title()}", **options)
+    # The definitions come from a service without declarations, so this also tests a step that was converted.
+    is_transaction = declares and guard == "barrier"
+    declare_findable, session = (service.transaction, [Session]) if is_transaction else (service.step, [])
+    findable = {"concurrency": 64, "rate": 10_000, "aliases": ["do_found"]} if guard == "barrier" else {}
 
     def function(name, body, *parameters, returns):
         async def run_async(*arguments):
@@ -396,13 +412,14 @@ def service_of(database, guard, *, declares=False):
         run = run_async if guard in ("key", "none") else run_sync
         return _annotated(run, name, parameters, returns)
 
-    def compensate(work, receipt):
-        handlers.undo(Undo(work.script, receipt.ticket if receipt else ""), has_response=receipt is not None)
+    def compensate(work, receipt, session=None):
+        undo = Undo(work.script, receipt.ticket if receipt else "")
+        handlers.undo(undo, has_response=receipt is not None, session=session)
 
     steps = SimpleNamespace(
         service=service,
         do=service.step(function("do", handlers.do, Work, returns=Receipt)),
-        do_findable=service.step(function("do_findable", handlers.do, Work, returns=Receipt)),
+        do_findable=declare_findable(function("do_findable", handlers.do, Work, *session, returns=Receipt), **findable),
         release=service.step(function("release", handlers.release, Undo, returns=None), aliases=["free"]),
         refund=service.step(function("refund", handlers.refund, Refund, returns=None)),
         find=service.step(function("find", handlers.find, Query, returns=Receipt)),
@@ -411,9 +428,10 @@ def service_of(database, guard, *, declares=False):
     if guard in HANDLER_GUARDS:  # only these, because every method takes time to register
         steps.page = service.step(function("page", handlers.page, Page, returns=None))
         steps.schedule = service.step(function("schedule", handlers.schedule, Timing, returns=Timing))
-    for step in (steps.do, steps.do_findable):
-        step.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))
-    steps.do_findable.lookup(function("look_up", handlers.look_up, Work, returns=Receipt | None))
+    steps.do.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))
+    steps.do_findable.compensate(function("compensate", compensate, Work, Receipt | None, *session, returns=None))
+    if not is_transaction:
+        steps.do_findable.lookup(function("look_up", handlers.look_up, Work, returns=Receipt | None))
     return steps
 
 

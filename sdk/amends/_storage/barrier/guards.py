@@ -311,7 +311,10 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             "open it in a handler that a ParticipantServer runs"
         )
     if step.state.guard is not None:
-        raise BarrierUseError(f"cannot open {name}: this call has a barrier already; put all its work in one block")
+        raise BarrierUseError(
+            f"cannot open {name}: this call has a barrier already; put all its work in one block, and open none under "
+            "@service.transaction"
+        )
     if served.threaded and isinstance(guard, AsyncBlock):
         raise BarrierUseError(f"{name} needs a sessionmaker in a sync handler, but it was given an async_sessionmaker")
     if not served.threaded and isinstance(guard, SyncBlock):

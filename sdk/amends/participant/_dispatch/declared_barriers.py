@@ -9,12 +9,12 @@ from functools import partial, wraps
 from importlib import import_module
 from operator import attrgetter
 from types import NoneType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 
 from amends._definition.functions import BarrierDatabase, check_barrier
-from amends._definition.payloads import codec_of
+from amends._definition.payloads import codec_of, message_class
 from amends._shared import headers
 from amends._shared.payloads.marks import attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
@@ -78,6 +78,53 @@ class DeclaredBarrier:
             step.state.action_reader = self._reader(threaded=threaded)
         return await behaviour(request, context)
 
+    def in_transaction(self, step: FunctionStep[Any, Any], function: Callable[..., Any]) -> Callable[..., Any]:
+        """Run the action or the compensation of a `Service.transaction` inside the barrier."""
+        self._check_transaction(step, function)
+        if isinstance(self._database, BarrierDatabase):
+            atomic = import_module("amends.django").atomic(self._database.using)
+            return cast("Callable[..., Any]", atomic(function))
+        transaction = import_module("amends.barrier").transaction
+
+        async def on_loop(*arguments: object) -> object:
+            async with transaction(self._database) as session:
+                return await function(*arguments, session)
+
+        def in_thread(*arguments: object) -> object:
+            with transaction(self._database) as session:
+                return function(*arguments, session)
+
+        return wraps(function)(on_loop if is_async(function) else in_thread)
+
+    def _check_transaction(self, step: FunctionStep[Any, Any], function: Callable[..., Any]) -> None:
+        what = f"{function.__name__} runs in a transaction of {self._service}"
+        is_django = isinstance(self._database, BarrierDatabase)
+        if not self.has_database:
+            raise InvalidParticipantError(f"{what}, whose barrier_attribute is False: give it a database")
+        if is_django and (step.takes_session or is_async(function)):
+            raise InvalidParticipantError(f"{what}, which uses Django: write it with `def`, and without a session")
+        if not (is_django or step.takes_session):
+            raise InvalidParticipantError(f"{what}, so it must take the session as its last parameter")
+        if is_async(function) != self._is_async and not inspect.isroutine(self._database):
+            factory, keyword = ("an async_sessionmaker", "async def") if self._is_async else ("a sessionmaker", "def")
+            raise InvalidParticipantError(f"{what}, whose barrier is {factory}: write it with `{keyword}`")
+
+    def lookup(self, step: FunctionStep[Any, Any]) -> Behaviour:
+        """Return the lookup of a `Service.transaction`. The barrier's row answers it, so it decodes no request."""
+        response = message_class(step.response)
+        if isinstance(self._database, BarrierDatabase):
+            look_up = partial(import_module("amends.django").lookup, response, using=self._database.using)
+        else:
+            look_up = partial(import_module("amends.barrier").lookup, self._database, response)
+
+        async def on_loop(_request: object, _context: object) -> object:
+            return await look_up()
+
+        def in_thread(_request: object, _context: object) -> object:
+            return look_up()
+
+        return on_loop if is_async(step.function) else in_thread
+
     def compensation(self, step: FunctionStep[Any, Any], behaviour: Behaviour) -> Behaviour:
         """Read the stored response before the call. It also holds the request, if validators have built that."""
         codec = codec_of(step.request)
@@ -115,6 +162,11 @@ class DeclaredBarrier:
                 raise
         text = f"the barrier of step {step.step} has a response that the barrier= of {self._service} lacks: correct it"
         return fail(context, grpc.StatusCode.INTERNAL, text)
+
+
+def is_async(function: Callable[..., object]) -> bool:
+    """Return whether a step's function must be awaited. A sync decorator may hide that."""
+    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
 
 
 def fail(context: HandlerContext, code: grpc.StatusCode, text: str) -> None:

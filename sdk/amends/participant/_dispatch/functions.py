@@ -35,7 +35,7 @@ from amends._shared import headers
 from amends._shared.child_sagas import CHILD_PREFIX
 from amends._shared.payloads.marks import has_undeclared_field, marks_of, python_messages, with_accepted_request
 from amends.errors import UnreadablePayloadError, WrongMessageError
-from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier, fail, marked
+from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier, fail, is_async, marked
 from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
 from amends.participant.context import Direction, StepKind, current_step_or_none
 from amends.participant.errors import InvalidParticipantError, Rejected
@@ -126,11 +126,16 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     needs_row = cache(partial(relies_on_row, step)) if declared is None else lambda: declared.has_database
     calls = _Calls(step, needs_row)
     returns_rows = (codec := codec_of(step.response)) is not None and codec.holds_rows
-    behaviours = {"": _adapt(step.function, calls.action, returns_rows=returns_rows)}
+    behaviours: dict[str, Behaviour] = {}
+    do, undo = step.function, step.compensation_function
+    if step.is_transaction and declared is not None:
+        do, undo = declared.in_transaction(step, do), undo and declared.in_transaction(step, undo)
+        behaviours[LOOKUP] = declared.lookup(step)
+    behaviours[""] = _adapt(do, calls.action, returns_rows=returns_rows)
     if step.lookup_function:
         behaviours[LOOKUP] = _adapt(step.lookup_function, calls.lookup)
-    if step.compensation_function:
-        compensation = _adapt(step.compensation_function, calls.compensation)
+    if undo:
+        compensation = _adapt(undo, calls.compensation)
         if declared is None:
             stored = StoredResponses(step, _adapt(step.function, calls.replay), needs_row)
             behaviours[""], behaviours[COMPENSATE] = stored.action(behaviours[""]), stored.compensation(compensation)
@@ -258,7 +263,7 @@ def _adapt(
         finish = partial(_finish, function, result, respond, unused, context)
         return flushed(finish) if returns_rows and (flushed := _after_flush()) else finish()
 
-    return run_async if any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))) else run_sync
+    return run_async if is_async(function) else run_sync
 
 
 def _after_flush() -> Callable[[Callable[[], Message | None]], Any] | None:
