@@ -87,6 +87,8 @@ class Delegate:
     """Whether the user has approved the call."""
     answered: list[Event]
     """The `answered_events` of the models that have made this call and the calls around it."""
+    required: dict[str, str]
+    """The names of the sequence's `required_tools` among this call and the calls around it, by call."""
     events: list[Event] = field(default_factory=list["Event"])
     turns: list[Turn] = field(default_factory=list[Turn])
     """The turns of the agents that the call has started."""
@@ -132,6 +134,10 @@ class Run:
     """The events of the agents that tools have run in other sessions."""
     unrecorded: dict[str, Requester] = field(default_factory=dict[str, Requester])
     """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet."""
+    last_steps: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """See `LAST_STEPS`."""
+    unrecorded_calls: set[str] = field(default_factory=set[str])
+    """The calls whose entry in `last_steps` no event holds yet."""
     asked: dict[str, str] = field(default_factory=dict[str, str])
     """The stage behind each question of this run, by the question's id. A custom agent can drop the event."""
     staged: dict[str, dict[str, str | None]] = field(default_factory=dict[str, dict[str, str | None]])

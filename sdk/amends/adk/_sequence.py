@@ -51,7 +51,14 @@ from amends.adk._records.steps import Steps, call_digest, call_of, is_step_of, r
 from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.adk._repairs.resume import load_invocation, reload_session
 from amends.adk._repairs.routing import hand_over, other_asker, prepare_router
-from amends.adk._replay.own_steps import hide_records, judge_skipped, record_result, step_claimed, step_requested
+from amends.adk._replay.own_steps import (
+    hide_records,
+    judge_skipped,
+    load_last_steps,
+    record_result,
+    step_claimed,
+    step_requested,
+)
 from amends.adk._restarts.reruns import ADVICE
 from amends.adk._run import CURRENT, Run, labels_of, new_event
 from amends.adk._self_check import check_adk
@@ -102,7 +109,10 @@ class SagaSequence(NodeAgent):
     coordinator: SagaClient | str = Field(exclude=True)
     """An open client, or an address to connect to for each run."""
     required_tools: Sequence[str] = ()
-    """Names of saga tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool."""
+    """Names of tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool.
+
+    A plain tool has succeeded if the last step that one of its calls requested from `current_saga()` has.
+    """
     reset_keys: Sequence[str] = ()
     """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts."""
     pivot: Callable[[Mapping[str, Any]], Call[Any, Any]] | None = Field(default=None, exclude=True)
@@ -464,6 +474,7 @@ class SagaSequence(NodeAgent):
         earlier = run.history.events() if run.ctx.is_resumable else run.history.invocation()
         run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed(), run.agents)
         run.restarts.is_strict = run.is_strict
+        load_last_steps(run)
         hide_records(run)
         keep_finished(run)
         run.known = place.known
@@ -590,8 +601,10 @@ def _missing_tools(run: Run, required: Sequence[str], succeeded: list[str]) -> l
     stages = {step: each.author for each in events if (step := (each.custom_metadata or {}).get(STEP))}
     tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
     callers = {step: stages.get(step) or tools.get(call_of(step), "") for step in succeeded}
-    unstaged = (name for name in required if name not in stages.values())
-    return [name for name in unstaged if not any(is_step_of(name, *each) for each in callers.items())]
+    # Only a call's last step counts, because a tool may get a price and then catch the rejection of its charge.
+    done = {*stages.values(), *(tool for tool, step in run.last_steps.values() if step in callers)}
+    others = (name for name in required if name not in done)
+    return [name for name in others if not any(is_step_of(name, *each) for each in callers.items())]
 
 
 def _error_of(outcome: Compensated | CompensationFailed, error: Exception | None) -> Exception:

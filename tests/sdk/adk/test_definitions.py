@@ -5,16 +5,17 @@ import re
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
 import google.adk
 import pytest
 from google.adk.agents import BaseAgent
-from google.adk.tools import agent_tool
+from google.adk.tools import FunctionTool, agent_tool
 from google.adk.workflow import _errors
 
-from amends import AmendsError
+from amends import AmendsError, StepRejected
 from amends.adk import _internals, _self_check, current_saga, saga_stage, saga_tool
 from amends.adk._records.history import ancestors
 from amends.adk._self_check import check_adk
@@ -60,6 +61,52 @@ async def test_required_tool_needs_its_own_step(chat, pauses, kind, required, ra
     result = await chat.start(chat.sequence(makers[kind](), *[asking("b")] * pauses, required_tools=[required]), True)
     reason = "" if status == "committed" else f"required tools did not succeed: {required}"
     assert (await chat.answer(0) if pauses else result) == (status, reason)
+
+
+def own_tool(name, *steps):
+    """Return a plain tool that requests these steps, and catches their rejections."""
+
+    async def tool() -> None:
+        for step in steps:
+            with suppress(StepRejected):
+                await current_saga().call(step, work, Job(step))
+
+    tool.__name__ = name
+    return FunctionTool(tool)
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+@pytest.mark.parametrize(
+    ("place", "tool", "required", "status"),
+    [
+        ("direct", ["reserve", "reserve_tea"], "reserve", "committed"),
+        ("direct", ["reserve", "rejected", "tea"], "reserve", "committed"),
+        ("direct", ["reserve"], "reserve", "compensated"),
+        ("direct", ["reserve", "rejected"], "reserve", "compensated"),
+        ("direct", ["charge", "charge_preview", "rejected"], "charge", "compensated"),
+        ("direct", ["preview", "charge_preview"], "charge", "compensated"),
+        ("delegated", ["reserve", "reserve_tea"], "reserve", "committed"),
+        ("delegated", ["reserve", "reserve_tea"], "helper", "committed"),
+        ("delegated", ["preview", "charge_preview"], "charge", "compensated"),
+    ],
+)
+@rehearsed
+async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, tool, required, status):
+    clerk = agent("clerk" if place == "direct" else "helper", (tool[0], {}), tool=own_tool(*tool))
+    if place == "delegated":
+        clerk = agent("clerk", ("helper", {"request": "go"}), tool=agent_tool.AgentTool(clerk))
+    result = await chat.start(chat.sequence(clerk, *[asking("b")] * pauses, required_tools=[required]), True)
+    reason = "" if status == "committed" else f"required tools did not succeed: {required}"
+    assert (await chat.answer(0) if pauses else result) == (status, reason)
+
+
+@rehearsed
+async def test_required_tool_counts_in_a_session_without_last_steps(chat):
+    """Earlier releases recorded only which call received a step's result."""
+    order = chat.sequence(agent("clerk", ("reserve", {}), tool=own_tool("reserve", "reserve_tea")), asking("b"))
+    await chat.start(order, True)
+    order.required_tools = ["reserve"]
+    assert await chat.answer(0) == COMMITTED
 
 
 @pytest.mark.parametrize("has_router", [False, True])

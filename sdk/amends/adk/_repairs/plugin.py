@@ -145,7 +145,10 @@ class Watcher(BasePlugin):
         answered += around.answered if (around := DELEGATE.get()) else []
         # Each call has its own task, so this ends with it.
         actions = outer.actions if outer else tool_context.actions
-        DELEGATE.set(Delegate(identify(tool_context), actions, bool(confirmation and confirmation.confirmed), answered))
+        call, required = identify(tool_context), dict(around.required if around else {})
+        if tool.name in getattr(run.sequence, "required_tools", ()):
+            required[f"{call}/{tool_context.function_call_id}" if around else call] = tool.name
+        DELEGATE.set(Delegate(call, actions, bool(confirmation and confirmation.confirmed), answered, required))
         if isinstance(tool, AgentTool) and _internals.has_own_session(tool) and not tool.include_plugins:
             _watch_without_plugins(tool.agent)
         return None

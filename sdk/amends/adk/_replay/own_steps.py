@@ -17,8 +17,19 @@ from google.adk.events import Event
 
 from amends.adk._internals import is_custom
 from amends.adk._records.history import ancestors
-from amends.adk._records.keys import ASSUMED, DROPPED, INPUTS, OWN_STEPS, PATH, RECEIVED, RESTORED, STEP, UNCLAIMED
-from amends.adk._records.steps import call_of
+from amends.adk._records.keys import (
+    ASSUMED,
+    DROPPED,
+    INPUTS,
+    LAST_STEPS,
+    OWN_STEPS,
+    PATH,
+    RECEIVED,
+    RESTORED,
+    STEP,
+    UNCLAIMED,
+)
+from amends.adk._records.steps import call_digest, call_of
 from amends.adk._restarts.reruns import ADVICE, CODE, STEP_NAME, fact
 from amends.adk._restarts.skipped_steps import Path, custom_children, path_of
 from amends.adk._restarts.turn_inputs import changes_in
@@ -107,6 +118,9 @@ def step_requested(run: Run, name: str) -> None:
     has_effect = name not in run.steps.read_only
     is_new = has_effect and name not in run.requested and name not in run.steps.inherited
     run.requested.add(name)
+    if not call_of(name) and (delegate := DELEGATE.get()):
+        run.last_steps |= {call: [tool, name] for call, tool in delegate.required.items()}
+        run.unrecorded_calls.update(delegate.required)
     detour = ""
     if has_effect or not reruns.around(turns):  # A rerun reads again, and that is no other branch.
         detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
@@ -272,6 +286,9 @@ def record_steps(run: Run, event: Event) -> None:
     if event.partial:
         return
     _record_inputs(run, event)
+    if calls := {call: run.last_steps[call] for call in run.unrecorded_calls}:
+        event.custom_metadata = {**(event.custom_metadata or {}), LAST_STEPS: calls}
+        run.unrecorded_calls.clear()
     actions, paths = event.actions, run.restarts.paths
     if event.author in paths and run.sequence.find_agent(event.author) is None:
         event.custom_metadata = {**(event.custom_metadata or {}), PATH: paths[event.author]}
@@ -312,6 +329,16 @@ def _owner(requester: Requester, event: Event) -> BaseAgent | None:
     if custom is None or (custom is not requester.running[-1] and event.author == requester.running[-1].name):
         return requester.owner
     return custom
+
+
+def load_last_steps(run: Run) -> None:
+    """Read the `LAST_STEPS` of earlier runs. Earlier releases recorded only the steps that succeeded."""
+    events = run.history.events()
+    tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
+    for metadata in (each.custom_metadata or {} for each in events):
+        received = metadata.get(RECEIVED, {}).items()
+        run.last_steps |= {call: [tools[call], step] for step, call in received if call in tools}
+        run.last_steps |= metadata.get(LAST_STEPS, {})
 
 
 def recorded_steps(run: Run) -> set[str]:
