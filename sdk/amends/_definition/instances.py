@@ -6,11 +6,12 @@ saga that the definition starts.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import date, timedelta
+from inspect import isroutine
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -19,11 +20,12 @@ from amends._definition.payloads.codec import COLLECTIONS, TEXTS
 from amends._definition.references import source_of
 from amends._shared.payloads.rules import MODEL
 from amends.errors import DefinitionError
+from amends.v1.annotations_pb2 import PayloadField
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from amends._definition.payloads.codec import Codec
+    from amends._definition.payloads.codec import Codec, FieldCodec
 
 SAMPLE_COUNT = 8
 LENGTH_MARGIN = 4
@@ -64,6 +66,33 @@ class ComputedDefault:
             return False
 
 
+@dataclass(frozen=True, slots=True)
+class FrozenDefault(ComputedDefault):
+    """A field whose factory counts as constant, so a definition stores its result. It may still read a variable."""
+
+    def is_at_risk(self) -> bool:
+        """Return whether the value is the factory's, and a later call of the factory may give another.
+
+        A constant needs a factory only to make a new mutable object, as `lambda: ["a"]` does.
+        """
+        field = self.codec.fields[self.name]
+        try:
+            first, second = field.declared.default_value({}), field.declared.default_value({})
+            value = first if self.instance is None else getattr(self.instance, self.name)
+            if holds_references(value) or value != first:
+                return False
+        except Exception:  # noqa: BLE001 - a factory may raise anything if the user has passed the field instead
+            return False
+        is_literal = first is not second and not isinstance(first, Hashable)
+        return not is_literal or field.rule.default_kind == PayloadField.DEFAULT_PRIVATE
+
+
+def has_constant_factory(field: FieldCodec) -> bool:
+    """Return whether a field's default comes from a function that does not count as computed."""
+    factory = field.declared.factory
+    return factory is not None and isroutine(factory) and not (field.is_computed or field.declared.factory_reads_fields)
+
+
 def computed_fields(value: Any) -> Iterator[ComputedDefault]:
     """Yield the fields, at any depth, that may hold a default which Python computes anew for each object."""
     if isinstance(value, Unbuilt) or source_of(value) is not None:
@@ -77,6 +106,8 @@ def computed_fields(value: Any) -> Iterator[ComputedDefault]:
             is_computed = may_be_default or field.declared.varies or name in generated
             if is_computed and not holds_references(getattr(value, name, None)):
                 yield ComputedDefault(codec, name, None if name in unset else value)
+            elif has_constant_factory(field) and (name in unset or codec.kind.form != MODEL):
+                yield FrozenDefault(codec, name, None if name in unset else value)
     for part in _parts(value):
         yield from computed_fields(part)
 

@@ -14,13 +14,15 @@ from google.protobuf.message_factory import GetMessageClass
 from amends._definition.descriptors import descriptor_of
 from amends._definition.instances import (
     ComputedDefault,
+    FrozenDefault,
     Unbuilt,
     computed_fields,
     constructor_arguments,
+    has_constant_factory,
     holds_references,
 )
 from amends._definition.payloads import codec_of, mark_removed, message_class, to_message
-from amends._definition.payloads.classes import NO_KEY
+from amends._definition.payloads.classes import NO_KEY, warn_once
 from amends._definition.payloads.codec import VALUE_ERRORS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON
 from amends._definition.references import Scope, Shape, Source, find_field, shape_of_field, shape_of_message, source_of
@@ -70,11 +72,17 @@ class Template(Unbuilt):
     forwards_message: bool = False
 
     def check_reusable(self, scope: Scope, where: str) -> None:
-        """Reject a literal that Python would compute anew for each saga."""
+        """Reject a literal that Python would compute anew for each saga, and warn of one that it might."""
         for each in () if scope.runs_once else self.computed:
-            if each.was_passed():
-                continue
             owner, name = each.codec.kind.cls.__name__, each.name
+            if isinstance(each, FrozenDefault) and each.is_at_risk():
+                warn_once(
+                    f"{where}: {owner}.{name} is not bound, so every saga gets the value that its default_factory "
+                    f"returned when the saga was defined. Bind it to a reference, such as an input field. For a fixed "
+                    f"value, write step.bind({owner})({name}=...) or nested({owner})({name}=...)"
+                )
+            if isinstance(each, FrozenDefault) or each.was_passed():
+                continue
             advice = (
                 f"To get the time of each call, write step.bind({owner})(...) or nested({owner})(...) without {name}"
                 if name in each.codec.timestamps
@@ -275,6 +283,8 @@ def _use_default(codec: Codec, field: FieldCodec, found: _References, marks: Pay
     has_no_value = declared.default is None or declared.default is NO_KEY
     if kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or has_no_value):
         return False
+    if has_constant_factory(field):
+        found.computed.append(FrozenDefault(codec, declared.name))
     if codec.kind.config is not None or is_timestamp:
         marks.default_fields.append(field.number)
     return not declared.factory_reads_fields

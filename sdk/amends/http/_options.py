@@ -36,7 +36,7 @@ class SendOptions(TypedDict, total=False):
         sealed: The refusals that the API stores under the idempotency key, as statuses or a predicate. Only these count
             after an attempt with an unknown outcome.
         gone: A predicate that tells the API's own 404 or 410 from a proxy's. If it matches, a compensation gets the
-            response, and a lookup reports that the action has not run.
+            response, and a lookup reports that the action has not run. An action ignores it, and logs a warning.
         polled: Return a 202 response to an action, because the saga polls for the result.
         name: Gives this write a key of its own. A handler needs one for each write but one. Use the same name for the
             same write on every attempt.

@@ -105,6 +105,15 @@ def _warn_once_of_202(what: str) -> None:
     log.warning("%s returned 202, which is an unknown outcome. If it means success, pass succeeded={202}", what)
 
 
+@lru_cache(maxsize=256)
+def _warn_once_of_gone(what: str) -> None:
+    log.warning(
+        "gone= has no effect on %s, which is sent by an action. To accept the API's 404 there, pass the predicate as "
+        "rejected=, and catch Rejected",
+        what,
+    )
+
+
 class Classifier:
     """Applies the caller's description of an API to one exchange."""
 
@@ -114,6 +123,8 @@ class Classifier:
 
     def classify(self, exchange: Exchange) -> Result:
         """Return the response of a success, or the exception that reports any other outcome."""
+        if self._direction is Direction.ACTION and self._options.get("gone") is not None:
+            _warn_once_of_gone(describe(exchange.method, exchange.url, None))
         response, error = exchange.response, exchange.error
         if response is not None and not response.is_success:
             response = _with_body(response)

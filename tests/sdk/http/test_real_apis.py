@@ -69,6 +69,18 @@ def test_listed_status_is_a_success(call, api, direction):
     assert [call(a_step(direction), succeeded={202, 409}).status_code for _ in range(3)] == [202, 409, 200]
 
 
+def test_gone_in_an_action_warns_once(api, caplog):
+    _outcomes._warn_once_of_gone.cache_clear()
+    api.script += [reply(200)] * 5
+    call = Caller(False, api.url)
+    call(a_step("action"))
+    for direction in ("compensation", "lookup"):
+        call(a_step(direction), gone=lambda _: True)
+    assert "gone=" not in caplog.text
+    assert [type(call(a_step("action"), gone=lambda _: True)) for _ in range(2)] == [OK, OK]
+    assert caplog.text.count("gone= has no effect") == 1
+
+
 def test_first_202_warns(api, caplog):
     _outcomes._warn_once_of_202.cache_clear()
     api.script += [reply(202)] * 4
