@@ -395,15 +395,15 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
             ),
         )
     is_pivot = planned.kind is StepKind.PIVOT and step.action.method
-    if is_pivot and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER:
-        problem = (
-            "has a lookup but declares no barrier, so an operator must resolve an unknown outcome if the lookup's"
-            " NOT_FOUND is not sealed; serve both with the barrier"
-            if planned.lookup
-            else "has neither a barrier nor a lookup, so an operator must resolve an unknown outcome; serve it with the"
-            " barrier, ideally with a lookup"
+    if is_pivot and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER and planned.lookup is None:
+        yield (
+            "guarantee",
+            (
+                f"{action} has neither a barrier nor a lookup, so an operator must resolve an unknown outcome; if it"
+                " calls an API, give it a lookup (in Python, @step.lookup); if it changes your database, serve it with"
+                " the barrier (@service.transaction, or GUARANTEE_BARRIER in a proto)"
+            ),
         )
-        yield "guarantee", f"{action} {problem}, and declare GUARANTEE_BARRIER (in Python, guarantee=Guarantee.BARRIER)"
     if _parks_unknown(planned) and not step.action.HasField("saga"):
         yield (
             "compensation",

@@ -120,10 +120,11 @@ def test_warnings(step: str, warned_of: dict[str, str]) -> None:
     assert all(found[path].startswith(said) for path, said in warned_of.items())
 
 
-def test_pivot_with_a_lookup_is_told_what_to_declare() -> None:
-    (warning,) = shown(f"{BOOK} kind: STEP_KIND_PIVOT guarantee: GUARANTEE_KEY")[0].warnings
-    assert warning.description.startswith("Book has a lookup but declares no barrier")
-    assert "guarantee=Guarantee.BARRIER" in warning.description
+def test_pivot_with_a_lookup_needs_no_barrier() -> None:
+    """Another company's API can have no barrier. The explanation still says what is left to an operator."""
+    explanation, step = shown(f"{BOOK} kind: STEP_KIND_PIVOT guarantee: GUARANTEE_KEY")
+    assert explanation.warnings == ()
+    assert step.when_unknown[-1] == "else parked for an operator; the saga stays RUNNING"
 
 
 def test_field_sources() -> None:

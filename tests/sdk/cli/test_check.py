@@ -35,8 +35,8 @@ ASSUMED = (
 )
 UNSEALED = (
     "steps[1].guarantee (step pay): Pay has neither a barrier nor a lookup, so an operator must resolve"
-    " an unknown outcome; serve it with the barrier, ideally with a lookup, and declare GUARANTEE_BARRIER"
-    " (in Python, guarantee=Guarantee.BARRIER)"
+    " an unknown outcome; if it calls an API, give it a lookup (in Python, @step.lookup); if it changes your database,"
+    " serve it with the barrier (@service.transaction, or GUARANTEE_BARRIER in a proto)"
 )
 
 
@@ -70,7 +70,6 @@ trip.on_compensated("sorry", Pay(booking_id=trip.id), participant="desk")
         done.stdout
         == f"""\
 trip: fine, version {version}, 1 warning  (trips.py:trip)
-  warning: {UNSEALED}
   takes definitions_test.v1.Trip; rolls back by itself if its point of no return isn't passed in 120 s
   hold, compensatable, at once
     action       definitions_test.v1.LodgingService/Hold
@@ -105,8 +104,24 @@ trip: fine, version {version}, 1 warning  (trips.py:trip)
     if unknown   retried with the same key for 1 h
                  else parked for an operator; the saga stays COMPENSATED
 
+trip: fine, version {version}, 1 warning  (trips.py:trip)
+  warning: {UNSEALED}
+
 """
     )
+
+
+def test_findings_of_all_sagas_come_last(folder: Path, runner: CliRunner) -> None:
+    (folder / "bad.py").write_text(HEAD + 'trip.step("book", Book(guest=i.guest)).compensated_by(Free())\n')
+    (folder / "warned.py").write_text(HEAD + 'trip.pivot("pay", Pay())\n')
+    (folder / "safe.py").write_text(HEAD + 'trip.pivot("pay", Pay(), guarantee=Guarantee.BARRIER)\n')
+    lines = [line for line in check(runner, "bad.py", "warned.py", "safe.py").stdout.splitlines() if line]
+    warned, warning, bad, fault = lines[-4:]
+    assert warned.endswith("1 warning  (warned.py:trip)")
+    assert warning.startswith("  warning: steps[0].guarantee (step pay)")
+    assert bad == "trip: 1 fault  (bad.py:trip)"
+    assert fault.startswith("  steps[0].compensation.request (step book)")
+    assert not any("steps[0]" in line for line in lines[:-4])
 
 
 def test_strict_fails_on_warnings(folder: Path, runner: CliRunner) -> None:

@@ -86,9 +86,7 @@ def check(
     if as_data:
         typer.echo(dump_json(report))
     else:
-        output = console()
-        for each in found:
-            print_report(each, output)
+        print_report(found, console())
         if findings is not None:
             typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
     if any(each.source.lower().endswith(".json") and each.lacks_types for each in found):

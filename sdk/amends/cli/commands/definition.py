@@ -45,9 +45,8 @@ def apply(
     """Register definitions and make them the default versions. If one is invalid, none is registered."""
     found = checked_together(list(candidates(targets, described_types(descriptors, proto, include))), coordinator)
     invalid = [each for each in found if each.faults]
-    for each in invalid:
-        print_report(each, console())
     if invalid:
+        print_report(invalid, console())
         typer.echo("nothing was registered", err=True)
         raise typer.Exit(1)
     _reject_duplicate_names(found)
@@ -155,6 +154,6 @@ def get(
 
     source = "the ledger" if is_ledger_url(coordinator) else coordinator
     if found.name.startswith(DEAD_LETTER_PREFIX):  # Validation refuses this name, which only a coordinator may give.
-        print_report(Checked(source=source, name=found.name, definition=found, explanation=explain(found)), console())
+        print_report([Checked(source=source, name=found.name, definition=found, explanation=explain(found))], console())
     else:
-        print_report(checked_definition(found, source), console())
+        print_report([checked_definition(found, source)], console())

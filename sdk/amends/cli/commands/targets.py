@@ -161,10 +161,7 @@ def _imported(place: str) -> ModuleType:
     _require_target(place)
     try:
         with _printing_to_stderr():
-            if is_path(place):
-                return _imported_file(Path(place).resolve())
-            search_in(Path.cwd())
-            return importlib.import_module(place)
+            return _imported_with_django(place)
     except BUILDER_ERRORS:
         raise
     except SyntaxError as error:
@@ -179,6 +176,25 @@ def _imported(place: str) -> ModuleType:
     except Exception as error:
         reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
         raise CommandError(*_unguarded(f"{place}{_line(error, place)}", reason), exit_code=USAGE) from error
+
+
+def _imported_with_django(place: str) -> ModuleType:
+    """A module that imports Django models needs `django.setup()`, which reads `DJANGO_SETTINGS_MODULE`."""
+    try:
+        return _imported_module(place)
+    except Exception as error:
+        if not isinstance(error, getattr(sys.modules.get("django.core.exceptions"), "AppRegistryNotReady", ())):
+            raise
+    search_in(Path.cwd())
+    importlib.import_module("django").setup()
+    return _imported_module(place)
+
+
+def _imported_module(place: str) -> ModuleType:
+    if is_path(place):
+        return _imported_file(Path(place).resolve())
+    search_in(Path.cwd())
+    return importlib.import_module(place)
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 from typing import Any as Json
@@ -78,10 +78,14 @@ def _listed(checked: Checked, faults: tuple[Violation, ...]) -> list[dict[str, s
     return [{"path": each.path, "step": checked.step_at(each.path), "description": each.description} for each in faults]
 
 
-def print_report(checked: Checked, output: Console) -> None:
-    """Print the result for one definition."""
-    for line in (*_headline(checked), *_lines(checked), Text()):
-        output.print(line, soft_wrap=True)
+def print_report(found: Sequence[Checked], output: Console) -> None:
+    """Explain each valid definition. The warnings and then the errors come last, where a terminal shows them."""
+    sections = [(each, _steps(each.explanation)) for each in found if each.explanation is not None]
+    sections += [(each, _findings(each)) for each in found if each.warnings]
+    sections += [(each, _findings(each)) for each in found if each.faults]
+    for checked, lines in sections:
+        for line in (*_headline(checked), *lines, Text()):
+            output.print(line, soft_wrap=True)
 
 
 def _headline(checked: Checked) -> Iterator[Text]:
@@ -95,14 +99,11 @@ def _headline(checked: Checked) -> Iterator[Text]:
     yield line.append(f"  ({cut(checked.source)})", QUIET)
 
 
-def _lines(checked: Checked) -> Iterator[Text]:
+def _findings(checked: Checked) -> Iterator[Text]:
     for fault in checked.faults:
         yield _sentence(checked, fault, "", "")
-    if checked.explanation is None:
-        return
     for warning in checked.warnings:
         yield _sentence(checked, warning, "warning: ", BACKWARD)
-    yield from _steps(checked.explanation)
 
 
 def _steps(explanation: Explanation) -> Iterator[Text]:
