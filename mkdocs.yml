@@ -36,6 +36,7 @@ plugins:
             docstring_options:
               returns_multiple_items: false
               returns_named_value: false
+              warn_missing_types: false  # the blocking methods that are assignments have no signature in the source
 
 markdown_extensions:
   - toc:

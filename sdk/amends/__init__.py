@@ -1,4 +1,62 @@
-"""Typed sagas over your own gRPC services.
+"""Sagas for Python: either every step of an operation completes, or the completed ones are undone.
+
+This program holds a seat. The card is declined, so the coordinator releases the seat. It needs the extras
+`coordinator` and `barrier`.
+
+    from dataclasses import dataclass
+
+    from sqlalchemy import create_engine, text
+    from sqlalchemy.orm import Session, sessionmaker
+
+    from amends import Committed, Compensated, CompensationFailed, Rejected, Saga, Service, barrier, embedded_sync
+
+    @dataclass
+    class Order:
+        seat: str
+
+    engine = create_engine("sqlite:///theatre.db")
+    barrier.TABLES.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE IF NOT EXISTS held (seat TEXT)"))
+    theatre = Service("theatre.BoxOffice", barrier=sessionmaker(engine))
+
+    @theatre.transaction
+    def hold(order: Order, session: Session) -> None:
+        session.execute(text("INSERT INTO held VALUES (:seat)"), {"seat": order.seat})
+
+    @hold.compensate
+    def release(order: Order, response: None, session: Session) -> None:
+        session.execute(text("DELETE FROM held WHERE seat = :seat"), {"seat": order.seat})
+
+    @theatre.transaction
+    def pay(order: Order, session: Session) -> None:
+        raise Rejected("the card is declined", reason="CARD_DECLINED")
+
+    sale = Saga("sale", input=Order)
+    sale.step("hold", hold(sale.input))
+    sale.pivot("pay", pay(sale.input))  # The point of no return.
+
+    with embedded_sync("sqlite:///sagas.db", services=[theatre]) as client:
+        match client.run(sale, Order("A7"), saga_id="sale-1"):
+            case Committed():
+                print("sold")
+            case Compensated(reason=reason):
+                print("not sold:", reason)
+            case CompensationFailed():
+                print("an operator must finish the rollback")
+
+Most programs need only these names:
+
+    Service                  Groups steps: `@service.transaction` for your database, `@service.step` for an API.
+    amends.http.send         Calls an HTTP API from a step, with its idempotency key.
+    Rejected                 Raised by a step that did nothing. The saga rolls back.
+    current_step             Gives a step its idempotency key.
+    Saga                     Lists the steps: `step`, then `pivot`, then `retriable`.
+    embedded, embedded_sync  Run the coordinator and the services in this process, and return a client.
+    Committed, Compensated, CompensationFailed
+                             The results of `client.run`.
+    ParticipantServer        Serves the services to a separate coordinator.
+    SagaClient               Connects to a separate coordinator. `SyncSagaClient` is its blocking form.
 
 Import public names from this package; submodules may move. Names load lazily, so importing the generated code in
 `amends.v1` does not load the rest of the SDK.

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class AmendsError(Exception):
-    """Base class of all SDK exceptions."""
+    """Base class of the SDK's errors. `Rejected`, `TryLater` and `WiringFault` are not errors: see `NotDone`."""
 
 
 class DefinitionError(AmendsError):

@@ -192,8 +192,13 @@ class SagaClient:
     ) -> Committed[Out] | Compensated | CompensationFailed:
         """Start a saga and wait for its outcome.
 
+            match await client.run(sale, order, saga_id="sale-1"):
+                case Committed(output=ticket): ...
+                case Compensated(reason=reason): ...
+                case CompensationFailed(): ...
+
         This combines `start` and `SagaHandle.wait`, with their arguments and errors. A short saga takes one round trip.
-        `wait_timeout` limits only the wait, and `timeout` is its alias. Once the start may have reached the
+        `wait_timeout` limits only the wait; prefer it to its alias `timeout`. Once the start may have reached the
         coordinator, `run` survives any outage that ends within `wait_timeout`.
 
         Raises:
@@ -235,8 +240,8 @@ class SagaClient:
     ) -> OpenSaga:
         """Drive a saga from ordinary code.
 
-            async with client.open("order-1042") as saga:
-                reservation = await saga.call("reserve", Reserve(sku="x"))
+            async with client.open("order-1042", resume="rerun") as saga:
+                reservation = await saga.call("reserve", reserve(Item("tea")))
 
         Leaving the block normally commits. An exception rolls the saga back and then propagates.
 
@@ -253,7 +258,7 @@ class SagaClient:
                 requested. True is for code that continues midway: it commits such steps as `unproven`.
             compensation_failure_policy: Default: `CONTINUE`.
             on_dead_letter: The handler, as for `Saga.on_dead_letter`. An existing saga keeps its own.
-            timeout: An alias of `saga_timeout`.
+            timeout: An alias. Prefer `saga_timeout`.
 
         Raises:
             SagaIdInUseError: The saga exists and `resume` is false, or the id belongs to another kind of saga.
@@ -298,7 +303,7 @@ class SagaClient:
         """Add steps to a saga that outlives this process. Any number of clients may attach, even at once.
 
             async with client.attach("order-1042", create=True, idle_timeout=week, saga_timeout=month) as saga:
-                await saga.call("reserve", Reserve(sku="x"))
+                await saga.call("reserve", reserve(Item("tea")))
             async with client.attach("order-1042") as saga:  # days later, in another process
                 await saga.commit()
 
@@ -316,7 +321,7 @@ class SagaClient:
             metadata: As for `start`.
             compensation_failure_policy: As for `open`.
             on_dead_letter: As for `open`.
-            timeout: An alias of `saga_timeout`.
+            timeout: An alias. Prefer `saga_timeout`.
 
         Raises:
             SagaNotFoundError: No saga has this id, and `create` is false.

@@ -119,17 +119,18 @@ class DrivenSaga(SagaReferences, ABC):
     ) -> Res:
         """Run a step at its participant and return the response.
 
-        The same name and request return the recorded result without a second call. Cancelling this coroutine does not
+            price = await saga.call("reserve", reserve(Item("tea")))
+
+        The same name and request return the recorded result without a second call. Interrupting the wait does not
         cancel the step.
 
         Args:
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
-            method: A call, as in `book(BookHotel(city="Oslo"))` or `Reserve(sku="x")`. It may also be a `method()` or a
-                function step, followed by its request.
-            request: The request, unless `method` is a call.
+            method: A call, as in `book(BookHotel(city="Oslo"))` or `Reserve(sku="x")`.
+            request: The request, if `method` is a bare `method()` or function step. Prefer a call.
             compensation: As for `Saga.step`.
             lookup: As for `Saga.step`.
-            undo: An alias of `compensation`.
+            undo: An alias. Prefer `compensation`.
             **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo.
 
         Raises:

@@ -96,6 +96,8 @@ class SagaHandle(Generic[Out]):
     async def result(self, timeout: timedelta | None = None) -> Out:
         """Wait like `wait`, then return the output of a committed saga.
 
+        To handle every outcome, prefer `match` on the result of `client.run` or `wait`.
+
         Raises:
             SagaCompensated: The saga was rolled back.
             SagaCompensationFailed: The rollback needs an operator.
@@ -164,7 +166,8 @@ class SagaHandle(Generic[Out]):
     ) -> SagaHandle[Any]:
         """Wait until a step has started its child saga, and return the handle of the latest one.
 
-            await (await handle.child(ship, 0)).signal(delivered, Delivery(signed_by="Kim"))
+            shipment = await handle.child(ship, 0)
+            await shipment.signal(delivered, Delivery(signed_by="Kim"))
 
         Args:
             step: The step, or its name.

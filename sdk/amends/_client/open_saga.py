@@ -76,11 +76,12 @@ class OpenSaga(DrivenSaga):
             name: The step's name, as for `call`.
             compensation: The participant's method that undoes the effect. It receives the request passed to `done`.
                 Required.
-            undo: An alias of `compensation`.
-            **options: `timeout` cancels the block with `TimeoutError`; the default is the idle timeout. `by_key=True`
-                declares that the action key identifies the effect: a resumed run may repeat it under that key, and
-                the compensation finds it by the key if its outcome is unknown. Pass a call as `compensation` to give
-                the request for that case. Without `by_key`, such an effect is never repeated and needs an operator.
+            undo: An alias. Prefer `compensation`.
+            **options: `timeout` cancels an async block with `TimeoutError`; the default is the idle timeout. It cannot
+                interrupt blocking code, so pass `effect.remaining` to such I/O. `by_key=True` declares that the action
+                key identifies the effect: a resumed run may repeat it under that key, and the compensation finds it by
+                the key if its outcome is unknown. Pass a call as `compensation` to give the request for that case.
+                Without `by_key`, such an effect is never repeated and needs an operator.
                 `participant`, `compensation_timeout` and `compensation_retry` apply to the compensation.
                 `ignore_database_writes=True` promises that the block commits no Django or SQLAlchemy write before an
                 `amends.http.send` that may be refused. amends then does not watch the block.

@@ -1,4 +1,7 @@
-"""Blocking wrappers of the async client. They hold no saga logic."""
+"""Blocking wrappers of the async client. They hold no saga logic.
+
+`tools/draw_docstrings.py` copies the docstrings of their members from the async classes.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +82,7 @@ def _entering(
         with loop.enter(saga):
             yield blocking(loop, saga)
 
+    call.__doc__ = (method.__doc__ or "").replace("async with", "with").replace("await ", "")
     return cast("Callable[..., AbstractContextManager[T, None]]", call)
 
 
@@ -134,7 +138,30 @@ class SyncSagaClient:
         metadata: Mapping[str, str] | None = None,
         output: type[Out] | None = None,
     ) -> SyncSagaHandle[Out]:
-        """See `SagaClient.start`."""
+        """Start a saga and return its handle once the saga is durable.
+
+        Repeating a start with the same id and input returns the existing saga. The first start registers the
+        definition, and each saga keeps the version that it started with. The current OpenTelemetry trace context and
+        up to 4 KiB of baggage are sent along.
+
+        Args:
+            saga: The definition to run, or the name of a registered definition, whose default version runs.
+            input: The input message or dataclass, at most 1 MiB.
+            saga_id: A UUID or a string that matches `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Prefer an id that you can
+                derive again after a crash, such as "order-1042". None generates a UUIDv7.
+            labels: Up to 16 labels to filter by. Keys match `[a-z][a-z0-9_.-]{0,62}`; values have up to 256 characters.
+            metadata: Up to 16 headers for every call, such as a tenant id. Reserved and credential names are refused.
+            output: With a name, the class of the saga's output. Without it, an output stays a `google.protobuf.Any`.
+
+        Raises:
+            DefinitionError: The definition is incomplete.
+            WrongMessageError: The input does not have the saga's input type.
+            DefinitionNotFoundError: No registered definition has this name.
+            InvalidDefinitionError: The coordinator rejected the definition.
+            InvalidRequestError: The id, labels or input are invalid.
+            SagaIdInUseError: A saga with a different definition or input has this id.
+            CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
+        """
         return SyncSagaHandle(
             process_loop().run(
                 lambda: self._async.start(saga, input, saga_id=saga_id, labels=labels, metadata=metadata, output=output)
@@ -153,7 +180,22 @@ class SyncSagaClient:
         output: type[Out] | None = None,
         timeout: timedelta | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
-        """See `SagaClient.run`."""
+        """Start a saga and wait for its outcome.
+
+            match client.run(sale, order, saga_id="sale-1"):
+                case Committed(output=ticket): ...
+                case Compensated(reason=reason): ...
+                case CompensationFailed(): ...
+
+        This combines `start` and `SagaHandle.wait`, with their arguments and errors. A short saga takes one round trip.
+        `wait_timeout` limits only the wait; prefer it to its alias `timeout`. Once the start may have reached the
+        coordinator, `run` survives any outage that ends within `wait_timeout`.
+
+        Raises:
+            WaitTimeoutError: The saga started, but had no outcome within `wait_timeout`. It keeps running.
+            CoordinatorUnavailableError: No coordinator was reached within `unavailable_timeout`, or none confirmed
+                the start within `wait_timeout`. Retry with the id in the message.
+        """
         refuse_sqlite_transaction()
         return process_loop().run(
             lambda: self._async.run(
@@ -171,21 +213,142 @@ class SyncSagaClient:
     def handle(
         self, saga: Saga[Any, Out] | str, saga_id: str | UUID, *, output: type[Out] | None = None
     ) -> SyncSagaHandle[Out]:
-        """See `SagaClient.handle`."""
+        """Return a handle to a saga that any client started. This does not check that the saga exists."""
         return SyncSagaHandle(self._async.handle(saga, saga_id, output=output))
 
     open = _entering(SagaClient.open, SyncOpenSaga)
+    """Drive a saga from ordinary code.
+
+        with client.open("order-1042", resume="rerun") as saga:
+            reservation = saga.call("reserve", reserve(Item("tea")))
+
+    Leaving the block normally commits. An exception rolls the saga back and then propagates.
+
+    Args:
+        saga_id: As for `start`.
+        name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga".
+        idle_timeout: The saga rolls back this long after the client's last heartbeat.
+        saga_timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
+        wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely.
+        labels: As for `start`.
+        metadata: As for `start`.
+        resume: Take over the saga if it exists. Finished steps then return their recorded results. "rerun" is for
+            code that starts from the top: its commit rolls back if an earlier run left a step that this run never
+            requested. True is for code that continues midway: it commits such steps as `unproven`.
+        compensation_failure_policy: Default: `CONTINUE`.
+        on_dead_letter: The handler, as for `Saga.on_dead_letter`. An existing saga keeps its own.
+        timeout: An alias. Prefer `saga_timeout`.
+
+    Raises:
+        SagaIdInUseError: The saga exists and `resume` is false, or the id belongs to another kind of saga.
+        SagaCompensated: On exit, if the saga rolled back for a reason other than an exception or `abort`.
+        SagaCompensationFailed: The same, and the rollback needs an operator.
+    """
     attach = _entering(SagaClient.attach, SyncAttachedSaga)
+    """Add steps to a saga that outlives this process. Any number of clients may attach, even at once.
+
+        with client.attach("order-1042", create=True, idle_timeout=week, saga_timeout=month) as saga:
+            saga.call("reserve", reserve(Item("tea")))
+        with client.attach("order-1042") as saga:  # days later, in another process
+            saga.commit()
+
+    Leaving the block decides nothing, even after an exception. Only `commit`, `abort` and the timeouts do.
+
+    Args:
+        saga_id: As for `start`.
+        create: Create the saga if it does not exist. An existing saga keeps its timeouts, labels and policy.
+        name: As for `open`.
+        idle_timeout: The saga rolls back once no client has been attached for this long. Required with `create`.
+        saga_timeout: The saga rolls back if it has not begun to commit in this time. Required with `create`.
+            Both timeouts are at most 366 days.
+        wait_timeout: As for `open`.
+        labels: As for `start`.
+        metadata: As for `start`.
+        compensation_failure_policy: As for `open`.
+        on_dead_letter: As for `open`.
+        timeout: An alias. Prefer `saga_timeout`.
+
+    Raises:
+        SagaNotFoundError: No saga has this id, and `create` is false.
+        SagaIdInUseError: The saga was not created by `attach`, or `open(resume=...)` has taken it over.
+    """
     get = _blocking(SagaClient.get)
+    """Fetch a saga with its intents and dead letters.
+
+    Raises:
+        SagaNotFoundError: No saga has this id.
+    """
     abort = _blocking(SagaClient.abort)
+    """Request a rollback and return the updated saga. The request is durable and safe to repeat.
+
+    Args:
+        saga_id: The saga to roll back.
+        reason: Stored in the saga's failure. At most 512 bytes.
+
+    Raises:
+        PastPointOfNoReturnError: The saga can no longer roll back. Nothing changed.
+        SagaNotFoundError: No saga has this id.
+        CoordinatorUnavailableError: The abort may or may not have been accepted. Retry it.
+    """
     signal = _blocking(SagaClient.signal)
+    """Deliver the signal of a `wait_for` step and return the saga. It may be early and is safe to repeat.
+
+    Args:
+        saga_id: A saga that has been started.
+        step: The step, which lets type checkers check the message, or its name.
+        message: The signal, at most 1 MiB.
+        reason: A note for the audit log. At most 512 bytes.
+
+    Raises:
+        SignalConflictError: The step already has a different signal.
+        SignalNotExpectedError: The step or the saga no longer waits.
+        InvalidRequestError: The saga has no such step, or the step takes another type.
+        SagaNotFoundError: No saga has this id.
+        CoordinatorUnavailableError: The signal may or may not have been stored. Retry it.
+    """
     start_stored = _blocking(SagaClient.start_stored)
+    """Deliver a start that `outbox.start_saga` stored. The outbox relay calls this."""
     watch = _iterating(SagaClient.watch)
+    """Yield a saga, with its intents, now and after each change.
+
+        for saga in client.watch("order-1042"):
+            print(saga.state, saga.succeeded_step_count, "of", saga.step_count)
+
+    Rapid changes may be merged. The watch survives coordinator restarts and proxy timeouts without duplicates. It
+    ends when the saga has no work left, so it continues in `COMPENSATION_FAILED`, which an operator can repair.
+
+    Raises:
+        SagaNotFoundError: No saga has this id.
+        CoordinatorUnavailableError: An outage lasted longer than `unavailable_timeout`.
+        CoordinatorError: The coordinator is at its limit of watchers (reason `TOO_MANY_WATCHERS`).
+    """
     list = _iterating(SagaClient.list)
+    """Yield the sagas that match all filters, newest first and without intents. Pages are fetched on demand.
+
+    Args:
+        states: Any of these states, as names ("running") or values (`saga_pb2.Saga.STATE_RUNNING`).
+        definition: The definition's name.
+        definition_version: The definition's version.
+        labels: Has all of these labels.
+        attention_required: Has an open dead letter.
+        unproven: The outcome rests on an assumption that no participant confirmed.
+        compensations_owed: Has compensations left to run.
+        participant: Has a step that this participant serves.
+        since: Started at or after this time.
+        until: Started at or before this time.
+        updated_since: Last updated at or after this time.
+        updated_until: Last updated at or before this time.
+        stalled_for: Has work left and has made no progress for this long.
+        page_size: Sagas per request, up to 1,000. 0 means 100.
+
+    Raises:
+        InvalidRequestError: A filter is invalid or contradicts another.
+        DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
+    """
 
 
 class SyncSagaHandle(Generic[Out]):
-    """A blocking `SagaHandle`."""
+    """Follows one saga, and blocks while it waits. `SyncSagaClient.start` and `handle` return it."""
 
     def __init__(self, handle: SagaHandle[Out]) -> None:
         self.saga_id, self._async = handle.saga_id, handle
@@ -194,12 +357,32 @@ class SyncSagaHandle(Generic[Out]):
         return repr(self._async)
 
     def wait(self, timeout: timedelta | None = None) -> Committed[Out] | Compensated | CompensationFailed:
-        """See `SagaHandle.wait`."""
+        """Wait for the outcome of the saga. The wait survives coordinator restarts and proxy timeouts.
+
+        Args:
+            timeout: How long to wait. None waits indefinitely, even while the coordinator is down.
+
+        Returns:
+            The outcome. `CompensationFailed` can still change once an operator resolves the dead letters.
+
+        Raises:
+            WaitTimeoutError: The timeout expired. The saga keeps running.
+            SagaNotFoundError: No saga has this id.
+            OutputPurgedError: The saga committed, but retention has removed its output.
+            UnreadableAnswerError: The output does not have this saga's output type.
+        """
         refuse_sqlite_transaction()
         return process_loop().run(lambda: self._async.wait(timeout))
 
     def result(self, timeout: timedelta | None = None) -> Out:
-        """See `SagaHandle.result`."""
+        """Wait like `wait`, then return the output of a committed saga.
+
+        To handle every outcome, prefer `match` on the result of `client.run` or `wait`.
+
+        Raises:
+            SagaCompensated: The saga was rolled back.
+            SagaCompensationFailed: The rollback needs an operator.
+        """
         refuse_sqlite_transaction()
         return process_loop().run(lambda: self._async.result(timeout))
 
@@ -210,7 +393,21 @@ class SyncSagaHandle(Generic[Out]):
     @overload
     def step_response(self, step: str, *, timeout: timedelta | None = None) -> Any: ...
     def step_response(self, step: Any, response: Any = None, *, timeout: timedelta | None = None) -> Any:
-        """See `SagaHandle.step_response`."""
+        """Wait for one step's response while the saga goes on. A later failure can still undo the step.
+
+        Args:
+            step: The step, or its name. An item of a `for_each` step is "{name}.{N}".
+            response: The response's class. Required if the handle knows its saga only by name.
+            timeout: As for `wait`.
+
+        Raises:
+            SagaCompensated: The saga was rolled back, whether or not the step had succeeded.
+            SagaCompensationFailed: The same, and the rollback needs an operator.
+            NoStepResponseError: The step was skipped, or the saga continued without its response.
+            WaitTimeoutError: The timeout expired. The saga keeps running.
+            InvalidRequestError: The saga has no such step.
+            PermissionDeniedError: The response can hold sensitive fields, and the caller may not call its service.
+        """
         refuse_sqlite_transaction()
         return process_loop().run(lambda: self._async.step_response(step, response, timeout=timeout))
 
@@ -230,16 +427,38 @@ class SyncSagaHandle(Generic[Out]):
     def child(
         self, step: Any, item: int | None = None, *, compensation: bool = False, timeout: timedelta | None = None
     ) -> SyncSagaHandle[Any]:
-        """See `SagaHandle.child`."""
+        """Wait until a step has started its child saga, and return the handle of the latest one.
+
+            shipment = handle.child(ship, 0)
+            shipment.signal(delivered, Delivery(signed_by="Kim"))
+
+        Args:
+            step: The step, or its name.
+            item: The position of an item of a `for_each` step, from 0.
+            compensation: Return the child that undoes the step.
+            timeout: As for `wait`.
+
+        Raises:
+            DefinitionError: The call is not a saga, or `item` does not fit the step.
+            SagaNotFoundError: This saga does not exist, has ended without that child, or has been purged.
+            WaitTimeoutError: The timeout expired. The saga keeps running.
+        """
         refuse_sqlite_transaction()
         found = process_loop().run(lambda: self._async.child(step, item, compensation=compensation, timeout=timeout))
         return SyncSagaHandle(found)
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
-        """See `SagaHandle.end`."""
+        """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns.
+
+        With authentication on, those two mask `debug_redact` fields. Use `wait` to get the whole output.
+        """
         return self._async.end(saga)
 
     get = _blocking(SagaHandle[Any].get)
+    """Fetch the current state of the saga. See `SagaClient.get`."""
     abort = _blocking(SagaHandle[Any].abort)
+    """Request a rollback. See `SagaClient.abort`."""
     signal = _blocking(SagaHandle[Any].signal)
+    """Deliver the signal of a `wait_for` step. See `SagaClient.signal`."""
     watch = _iterating(SagaHandle[Any].watch)
+    """Yield the saga now and after each change. See `SagaClient.watch`."""

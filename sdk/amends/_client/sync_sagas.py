@@ -1,4 +1,7 @@
-"""Blocking wrappers of client-driven sagas. They hold no saga logic."""
+"""Blocking wrappers of client-driven sagas. They hold no saga logic.
+
+`tools/draw_docstrings.py` copies the docstrings of their members from the async classes.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
 
     @property
     def outcome(self) -> Committed[None] | Compensated | CompensationFailed | None:
-        """See `OpenSaga`."""
+        """How the saga ended, or None if this client has not seen it end."""
         return self._async.outcome
 
     @overload
@@ -77,7 +80,28 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
         undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
     ) -> Res:
-        """See `OpenSaga.call`."""
+        """Run a step at its participant and return the response.
+
+            price = saga.call("reserve", reserve(Item("tea")))
+
+        The same name and request return the recorded result without a second call. Interrupting the wait does not
+        cancel the step.
+
+        Args:
+            name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
+            method: A call, as in `book(BookHotel(city="Oslo"))` or `Reserve(sku="x")`.
+            request: The request, if `method` is a bare `method()` or function step. Prefer a call.
+            compensation: As for `Saga.step`.
+            lookup: As for `Saga.step`.
+            undo: An alias. Prefer `compensation`.
+            **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo.
+
+        Raises:
+            StepRejected: The step had no effect. The saga can continue.
+            SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
+            StepNameInUseError: The name was used with another request.
+            TooManyStepsError: The saga is at its step limit.
+        """
         given: Any = {"compensation": compensation, "lookup": lookup, "undo": undo, **options}
         return self._loop.run(lambda: self._async.call(name, method, request, **given))
 
@@ -90,7 +114,10 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
     def on_compensated(
         self, name: str, method: MethodOrCall[Any, Any], request: object = None, **options: Unpack[ActionOptions]
     ) -> None:
-        """See `OpenSaga.on_compensated`."""
+        """Record a step that runs after a completed rollback, even if this client has died.
+
+        The arguments are those of `defer`. The request may refer to `failure`.
+        """
         self._loop.run(lambda: self._async.on_compensated(name, bound_call(name, method, request), **options))
 
     @overload
@@ -98,12 +125,31 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
     @overload
     def commit(self, *, pivot: None = None, then: Iterable[DeferredStep[Any]] = ()) -> None: ...
     def commit(self, *, pivot: DeferredStep[Any] | None = None, then: Iterable[DeferredStep[Any]] = ()) -> Any:
-        """See `OpenSaga.commit`."""
+        """Pass the point of no return, wait for the saga to end, and return the pivot's response.
+
+        The coordinator runs the given steps even if this client dies.
+
+        Args:
+            pivot: A step that cannot be undone. If it is rejected, the saga rolls back.
+            then: Steps that follow in order. Each is retried until it succeeds.
+
+        Raises:
+            SagaCompensated: The pivot was rejected, the saga was already rolling back, or a run with `resume="rerun"`
+                left a step unclaimed.
+            SagaCompensationFailed: The same, and the rollback needs an operator.
+            StepsOpenError: A step has no outcome yet.
+            WaitTimeoutError: `wait_timeout` expired. The saga continues.
+        """
         steps = tuple(then)  # a generator may block, so it must not run on the loop
         return self._loop.run(lambda: self._async.commit(pivot=pivot, then=steps))
 
     def abort(self, reason: str = "") -> Compensated | CompensationFailed:
-        """See `OpenSaga.abort`."""
+        """Roll the saga back and wait for the outcome. Leaving the block afterwards raises nothing.
+
+        Raises:
+            PastPointOfNoReturnError: The saga can no longer roll back.
+            WaitTimeoutError: `wait_timeout` expired. The rollback continues.
+        """
         return self._loop.run(lambda: self._async.abort(reason))
 
 
@@ -119,7 +165,28 @@ class SyncOpenSaga(SyncDrivenSaga[OpenSaga]):
         undo: MethodOrCall[U, Any] | None = None,
         **options: Unpack[EffectOptions],
     ) -> Generator[SagaEffect[U]]:
-        """See `OpenSaga.effect`. The timeout cannot interrupt blocking code, so pass `effect.remaining` to your I/O."""
+        """Record an effect that the block performs itself, such as an HTTP request.
+
+        If the block or the client fails before `done` or `reject`, the outcome is unknown and the saga rolls back.
+
+        Args:
+            name: The step's name, as for `call`.
+            compensation: The participant's method that undoes the effect. It receives the request passed to `done`.
+                Required.
+            undo: An alias. Prefer `compensation`.
+            **options: `timeout` cancels an async block with `TimeoutError`; the default is the idle timeout. It cannot
+                interrupt blocking code, so pass `effect.remaining` to such I/O. `by_key=True` declares that the action
+                key identifies the effect: a resumed run may repeat it under that key, and the compensation finds it by
+                the key if its outcome is unknown. Pass a call as `compensation` to give the request for that case.
+                Without `by_key`, such an effect is never repeated and needs an operator.
+                `participant`, `compensation_timeout` and `compensation_retry` apply to the compensation.
+                `ignore_database_writes=True` promises that the block commits no Django or SQLAlchemy write before an
+                `amends.http.send` that may be refused. amends then does not watch the block.
+
+        Raises:
+            StepRejected: The block, or an earlier run of a resumed saga, called `reject`.
+            SagaNotRunningError: The saga is rolling back.
+        """
         # `OpenSaga.effect` only adds the cancellation, which needs a task.
         announced = self._async._announced  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         with (
@@ -129,11 +196,17 @@ class SyncOpenSaga(SyncDrivenSaga[OpenSaga]):
             yield effect
 
     def keep(self, *names: str) -> None:
-        """See `OpenSaga.keep`."""
+        """Claim steps of an earlier run without requesting them again, so that the commit keeps them.
+
+        Use it with `resume` where your code skips finished work. Names that the saga does not have are ignored.
+        """
         self._loop.call(lambda: self._async.keep(*names))
 
     def detach(self) -> None:
-        """See `OpenSaga.detach`."""
+        """Stop driving the saga, so that leaving the block neither commits nor aborts.
+
+        The saga rolls back unless a client opens it with `resume` within its idle timeout.
+        """
         self._loop.call(self._async.detach)
 
 

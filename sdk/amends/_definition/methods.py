@@ -102,7 +102,10 @@ class Method(Generic[P, Req, Res]):
         return Call(self.method, make_template(self.request, self.full_name, args, kwargs))
 
     def with_request(self, request: Req, /) -> Call[Req, Res]:
-        """Use a whole message or a reference to one as the request: `Charge.with_request(order.input.payment)`."""
+        """Use a whole message or a reference to one as the request: `Charge.with_request(order.input.payment)`.
+
+        This is for a gRPC method. For a function step, write `charge(order.input.payment)`.
+        """
         return Call(self.method, template_of(self.request, self.full_name, request))
 
     def __repr__(self) -> str:

@@ -91,9 +91,9 @@ class Saga(Generic[In, Out]):
     """Defines a saga's steps and their compensations.
 
         order = Saga("order", input=PlaceOrder, output=OrderPlaced, timeout=timedelta(minutes=5))
-        reserve = order.step("reserve", Reserve(sku=order.input.sku), compensation=Release)
-        ship = order.pivot("ship", Ship(reservation_id=reserve.response.reservation_id))
-        order.output(OrderPlaced)(shipment_id=ship.response.shipment_id)
+        held = order.step("reserve", reserve(order.input.item))
+        sent = order.pivot("ship", ship.bind(Parcel)(reservation_id=held.response.id, city=order.input.city))
+        order.output(OrderPlaced)(shipment_id=sent.response.id)
 
     Add compensatable steps (`step`) first, then at most one `pivot`, then `retriable` steps. A `read_only` step may go
     anywhere. Steps run in the order added, unless `after=` makes them independent: those run in parallel.
@@ -139,7 +139,7 @@ class Saga(Generic[In, Out]):
 
         Args:
             name: Matches `[a-z][a-z0-9_-]{0,63}`. All versions of the saga share it.
-            input: The input's class: a protobuf message, a dataclass or a Pydantic model.
+            input: The input's class: a protobuf message, a dataclass, a `TypedDict` or a Pydantic model.
             output: The output's class, if any. Bind its fields with `output()`.
             timeout: The saga rolls back if it has not reached its point of no return in this time. At most 366
                 days. Default: 1 h, plus the timeouts of the children that it waits for one after another.
@@ -269,11 +269,12 @@ class Saga(Generic[In, Out]):
                 request. A saga takes none of the options below that concern attempts or their outcome.
             compensation: What undoes the step: a method or function step, a call such as `Void(reason="sold out")`, or
                 a function from a reference to the response to such a call. Omitted fields are copied by name from the
-                response, then from the request. Default: the compensation that the method declares.
+                response, then from the request. Prefer the default: the step's `compensate` function, or
+                the one in the method's annotation. Pass this for a child saga or a service that you cannot change.
             compensation_timeout: The deadline of one attempt of the compensation. Default: its annotation's, else 5 s.
             compensation_retry: The compensation's retry policy.
             by_key: The compensation finds its work by the action's key, so it needs no response.
-            lookup: The method or call that looks up an unknown outcome. Default: the one that the method declares.
+            lookup: The method or call that looks up an unknown outcome. Prefer the default, as for `compensation`.
             after: The steps that must succeed first, or `()` for none. Default: all steps added so far.
             timeout: The deadline of one attempt, from 1 ms to 1 h. Default: the annotation's, else 5 s.
             retry: The retry policy.
@@ -542,7 +543,7 @@ class Saga(Generic[In, Out]):
 
         Args:
             name: As in `step`.
-            message: The signal's class: a protobuf message, a dataclass or a Pydantic model.
+            message: The signal's class: a protobuf message, a dataclass, a `TypedDict` or a Pydantic model.
             timeout: How long to wait. Default and maximum: the saga's timeout.
             on_timeout: With "fail", the saga rolls back or, past the point of no return, needs an operator. With
                 "continue", it goes on, later steps can test `Step.timed_out`, and `timeout` counts like a `sleep`.

@@ -180,11 +180,10 @@ class Readable:
 class Step(Generic[Req, Res]):
     """A step, as returned by `Saga.step` and the other methods that add one.
 
+    Later steps read its `request` and `response`, or wait for it with `after=`.
+
     Attributes:
         name: Unique in the saga.
-        kind: The step's role relative to the point of no return.
-        after: The steps that must succeed first.
-        begins_once_compensated: Whether this is an `on_compensated` step.
     """
 
     __slots__ = (
@@ -286,8 +285,9 @@ class Step(Generic[Req, Res]):
     ) -> Step[Req, Res]:
         """Set the call that undoes this step, and return the step.
 
-        Prefer the `compensation=` of `Saga.step`. This form can also read the step's `request` or `item`, and has
-        further options.
+        Prefer the step's `compensate` decorator, or its method's annotation. For a gRPC service that you cannot change,
+        pass `compensation=` to `Saga.step`. This form can also read the step's `request` or `item`, and has further
+        options.
 
         Args:
             call: Omitted fields are copied by name and type from the action's response, then from its request.
@@ -328,6 +328,9 @@ class Step(Generic[Req, Res]):
         guarantee: Guarantee | None = None,
     ) -> Step[Req, Res]:
         """Set the call that looks up an action whose outcome is unknown, and return the step.
+
+        Prefer the step's `lookup` decorator, or its method's annotation. For a gRPC service that you cannot change,
+        pass `lookup=` to `Saga.step`. This form has further options.
 
         Args:
             call: Returns the action's response type, or NOT_FOUND. It usually searches by `saga.action_key`, which is

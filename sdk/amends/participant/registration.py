@@ -188,7 +188,11 @@ class SyncAnnouncer:
         return self._announcer.instance_id
 
     def start(self) -> None:
-        """See `Announcer.start`."""
+        """Start registering in the background, without waiting for the coordinator.
+
+        Raises:
+            InvalidParticipantError: The announcer is already started.
+        """
         refuse_green_threads()
         if self._loop is None:
             hide_spurious_wakeups()
@@ -208,7 +212,7 @@ class SyncAnnouncer:
         self._run(asyncio.wait_for(self._announcer.announced(), timeout_s))
 
     def stop(self) -> None:
-        """See `Announcer.stop`."""
+        """Deregister the instance, giving up after one second. Safe to repeat."""
         if self._loop is None or self._thread is None:
             return
         self._run(self._announcer.stop())
