@@ -3,9 +3,10 @@
 from dataclasses import dataclass
 
 from sqlalchemy import func, select
+from sqlalchemy.orm import Session
 
 from agent_shop.database import INITIAL_STOCK, PRICES_CENTS, Entry, sessions
-from amends import Guarantee, Rejected, Service, barrier, current_step
+from amends import Rejected, Service, current_step
 
 
 @dataclass
@@ -39,18 +40,16 @@ class Email:
 
 
 SERVICES = inventory, payments, shipping, mail = [
-    Service(f"agent_shop.{name}", barrier=sessions, guarantee=Guarantee.BARRIER)
-    for name in ("Inventory", "Payments", "Shipping", "Mail")
+    Service(f"agent_shop.{name}", barrier=sessions) for name in ("Inventory", "Payments", "Shipping", "Mail")
 ]
 
 
-def record(account: str, amount: int, limit: int | None = None) -> Receipt:
-    with barrier.transaction(sessions) as session:
-        session.add(entry := Entry(saga_id=current_step().saga_id, account=account, amount=amount))
-        total = session.scalars(select(func.sum(Entry.amount)).where(Entry.account == account)).one()
-        if limit is not None and total > limit:
-            raise Rejected(f"not enough {account} in stock", reason="OUT_OF_STOCK")
-        return Receipt(entry.id)
+def record(session: Session, account: str, amount: int, limit: int | None = None) -> Receipt:
+    session.add(entry := Entry(saga_id=current_step().saga_id, account=account, amount=amount))
+    total = session.scalars(select(func.sum(Entry.amount)).where(Entry.account == account)).one()
+    if limit is not None and total > limit:
+        raise Rejected(f"not enough {account} in stock", reason="OUT_OF_STOCK")
+    return Receipt(entry.id)
 
 
 @inventory.step
@@ -61,53 +60,48 @@ def price(item: Item) -> Money:
     return Money(PRICES_CENTS[item.sku] * item.quantity)
 
 
-@inventory.step
-def reserve(item: Item) -> Receipt:
+@inventory.transaction
+def reserve(item: Item, session: Session) -> Receipt:
     """Reserve an item in the warehouse."""
-    return record(item.sku, item.quantity, limit=INITIAL_STOCK if item.sku in PRICES_CENTS else 0)
+    return record(session, item.sku, item.quantity, limit=INITIAL_STOCK if item.sku in PRICES_CENTS else 0)
 
 
 @reserve.compensate
-def release(item: Item, receipt: Receipt | None) -> None:
-    record(item.sku, -item.quantity)
+def release(item: Item, receipt: Receipt | None, session: Session) -> None:
+    record(session, item.sku, -item.quantity)
 
 
-@payments.step
-def charge(amount: Money) -> Receipt:
+@payments.transaction
+def charge(amount: Money, session: Session) -> Receipt:
     """Charge the customer's card."""
-    return record("cents", amount.cents)
+    return record(session, "cents", amount.cents)
 
 
 @charge.compensate
-def refund(amount: Money, receipt: Receipt | None) -> None:
-    record("cents", -amount.cents)
+def refund(amount: Money, receipt: Receipt | None, session: Session) -> None:
+    record(session, "cents", -amount.cents)
 
 
-@shipping.step
-def ship(address: Address) -> Receipt:
+@shipping.transaction
+def ship(address: Address, session: Session) -> Receipt:
     """Book a parcel with the carrier."""
     if address.city == "Atlantis":
         raise Rejected(f"no carrier serves {address.city}", reason="UNDELIVERABLE")
-    return record("parcels", 1)
+    return record(session, "parcels", 1)
 
 
 @ship.compensate
-def cancel_parcel(address: Address, receipt: Receipt | None) -> None:
-    record("parcels", -1)
+def cancel_parcel(address: Address, receipt: Receipt | None, session: Session) -> None:
+    record(session, "parcels", -1)
 
 
-@ship.lookup
-def find_parcel(address: Address) -> Receipt:
-    return barrier.lookup(sessions, Receipt)
-
-
-@mail.step
-def notify(parcel: Receipt) -> None:
+@mail.transaction
+def notify(parcel: Receipt, session: Session) -> None:
     """Queue the confirmation email. It cannot be undone, so it runs last."""
-    record("emails", 1)
+    record(session, "emails", 1)
 
 
-@mail.step
-def send_email(email: Email) -> None:
+@mail.transaction
+def send_email(email: Email, session: Session) -> None:
     """Queue a message to the customer. It cannot be undone, so it follows the saga's outcome."""
-    record("emails", 1)
+    record(session, "emails", 1)

@@ -34,10 +34,7 @@ transfer = Saga("transfer", input=Transfer, output=Transferred, timeout=timedelt
 wanted = transfer.input
 
 debit = transfer.step(
-    "debit",
-    Debit(account_id=wanted.from_account, amount=wanted.amount),
-    participant=wanted.from_bank,
-    compensation=lambda done: ReturnDebit(debit_id=done.debit_id),
+    "debit", Debit(account_id=wanted.from_account, amount=wanted.amount), participant=wanted.from_bank
 )
 
 credit = transfer.pivot(

@@ -3,9 +3,11 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
+from sqlalchemy.orm import Session
+
 from agent_shop.database import PRICES_CENTS, sessions
 from agent_shop.services import Item, Money, Receipt, charge, record, reserve
-from amends import Guarantee, Rejected, Saga, Service
+from amends import Rejected, Saga, Service, nested
 
 
 @dataclass
@@ -31,12 +33,12 @@ class Email:
     summary: Summary
 
 
-orders = Service("control_flow.Orders", barrier=sessions, guarantee=Guarantee.BARRIER)
+orders = Service("control_flow.Orders", barrier=sessions)
 
 
-@orders.step
-def reject_order(cart: Cart) -> None:
-    record("rejected orders", 1)
+@orders.transaction
+def reject_order(cart: Cart, session: Session) -> None:
+    record(session, "rejected orders", 1)
 
 
 @orders.step
@@ -44,12 +46,12 @@ def add_up(cart: Cart) -> Money:
     return Money(sum(PRICES_CENTS[item.sku] * item.quantity for item in cart.items))
 
 
-@orders.step
-def send_email(email: Email) -> None:
+@orders.transaction
+def send_email(email: Email, session: Session) -> None:
     for recipient in email.to:
         if recipient.address.endswith(".invalid"):
             raise Rejected(f"{recipient.address} does not exist", reason="BOUNCED")
-    record("emails", 1)
+    record(session, "emails", 1)
 
 
 # `Item` validates its quantity, so `orders` builds a cart that arrives as JSON.
@@ -58,5 +60,6 @@ checkout.undo_only("order", reject_order(checkout.input))  # The shop saves the 
 reservations = checkout.for_each("reserve", checkout.input.items, reserve, concurrency=4)
 total = checkout.read_only("total", add_up(checkout.input))
 checkout.pivot("charge", charge(total.response))
-summary = Summary(cents=total.response.cents, reservations=reservations.responses)
-checkout.retriable("email", send_email(Email(to=[Recipient(checkout.input.email)], summary=summary)), best_effort=True)
+summary = nested(Summary)(cents=total.response.cents, reservations=reservations.responses)
+recipient = nested(Recipient)(address=checkout.input.email)
+checkout.retriable("email", send_email.bind(Email)(to=[recipient], summary=summary), best_effort=True)

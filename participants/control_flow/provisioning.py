@@ -64,10 +64,12 @@ async def get_operation(request: GetOperation) -> Operation:
 
 
 provision = Saga("provision", input=Machine, timeout=timedelta(minutes=5))
-create = provision.step("create", create_machine(CreateMachine(provision.input, request_id=provision.key_uuid)))
+create = provision.step(
+    "create", create_machine.bind(CreateMachine)(machine=provision.input, request_id=provision.key_uuid)
+)
 provision.poll(
     "ready",
-    get_operation(GetOperation(create.response.name)),
+    get_operation.bind(GetOperation)(name=create.response.name),
     until=lambda op: op.done,
     rejected_if=lambda op: is_set(op.error),
 )

@@ -8,7 +8,7 @@ from django.conf import settings
 from django.db.models import F
 
 import amends.django
-from amends import Guarantee, Rejected, Saga, Service, current_step
+from amends import Rejected, Saga, Service, current_step
 from amends.http import send
 from django_shop.models import Book, Order
 
@@ -22,32 +22,29 @@ class Cart:
     country: str
 
 
-shop = Service("django_shop.Shop", barrier=amends.django.Database(), guarantee=Guarantee.BARRIER)
+shop = Service("django_shop.Shop", barrier=amends.django.Database())
 payments = Service("django_shop.Payments", barrier=False, ignore_database_writes=True)
 api = httpx.Client(base_url=settings.PAYMENT_API, trust_env=False)
 
 
-@shop.step
+@shop.transaction
 def reserve(cart: Cart) -> None:
-    with amends.django.atomic():
-        if not Book.objects.filter(title=cart.title, copies__gt=0).update(copies=F("copies") - 1):
-            raise Rejected("no copy is left", reason="SOLD_OUT")
-        Order.objects.filter(name=cart.order).update(status="reserved")
+    if not Book.objects.filter(title=cart.title, copies__gt=0).update(copies=F("copies") - 1):
+        raise Rejected("no copy is left", reason="SOLD_OUT")
+    Order.objects.filter(name=cart.order).update(status="reserved")
 
 
 @reserve.compensate
 def release(cart: Cart, _: None) -> None:
-    with amends.django.atomic():
-        Book.objects.filter(title=cart.title).update(copies=F("copies") + 1)
-        Order.objects.filter(name=cart.order).update(status="cancelled")
+    Book.objects.filter(title=cart.title).update(copies=F("copies") + 1)
+    Order.objects.filter(name=cart.order).update(status="cancelled")
 
 
-@shop.step
+@shop.transaction
 def confirm(cart: Cart) -> None:
-    with amends.django.atomic():
-        Order.objects.filter(name=cart.order).update(status="confirmed")
-        if cart.country == "Atlantis":
-            raise Rejected("no carrier goes there", reason="UNDELIVERABLE")  # This rolls the update back.
+    Order.objects.filter(name=cart.order).update(status="confirmed")
+    if cart.country == "Atlantis":
+        raise Rejected("no carrier goes there", reason="UNDELIVERABLE")  # This rolls the update back.
 
 
 @payments.step

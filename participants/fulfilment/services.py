@@ -2,7 +2,9 @@
 
 from dataclasses import dataclass
 
-from amends import DeadLetterNotice, Guarantee, Rejected, Service, barrier
+from sqlalchemy.orm import Session
+
+from amends import DeadLetterNotice, Rejected, Service
 from fulfilment.database import BlockedRefund, Entry, Ticket, sessions
 
 UNREACHABLE_CITY = "Atlantis"
@@ -22,59 +24,56 @@ class Order:
 
 
 SERVICES = payments, carrier, orders, help_desk = [
-    Service(f"fulfilment.{name}", barrier=sessions, guarantee=Guarantee.BARRIER)
-    for name in ("Payments", "Carrier", "Orders", "HelpDesk")
+    Service(f"fulfilment.{name}", barrier=sessions) for name in ("Payments", "Carrier", "Orders", "HelpDesk")
 ]
 
 
-def record(subject: str, account: str, amount: int) -> None:
-    with barrier.transaction(sessions) as session:
-        if account == "cents" and amount < 0 and session.get(BlockedRefund, subject) is not None:
-            raise Rejected("the card's account is frozen", reason="ACCOUNT_FROZEN")
-        session.add(Entry(subject=subject, account=account, amount=amount))
+def record(session: Session, subject: str, account: str, amount: int) -> None:
+    if account == "cents" and amount < 0 and session.get(BlockedRefund, subject) is not None:
+        raise Rejected("the card's account is frozen", reason="ACCOUNT_FROZEN")
+    session.add(Entry(subject=subject, account=account, amount=amount))
 
 
-@payments.step
-def charge(parcel: Parcel) -> None:
-    record(parcel.label, "cents", parcel.cents)
+@payments.transaction
+def charge(parcel: Parcel, session: Session) -> None:
+    record(session, parcel.label, "cents", parcel.cents)
 
 
 @charge.compensate
-def undo_charge(parcel: Parcel, _response: None) -> None:
-    record(parcel.label, "cents", -parcel.cents)
+def undo_charge(parcel: Parcel, _response: None, session: Session) -> None:
+    record(session, parcel.label, "cents", -parcel.cents)
 
 
-@payments.step
-def refund(parcel: Parcel) -> None:
+@payments.transaction
+def refund(parcel: Parcel, session: Session) -> None:
     """Pay for a parcel that has come back."""
-    record(parcel.label, "cents", -parcel.cents)
+    record(session, parcel.label, "cents", -parcel.cents)
 
 
-@carrier.step
-def book(parcel: Parcel) -> None:
+@carrier.transaction
+def book(parcel: Parcel, session: Session) -> None:
     if parcel.city == UNREACHABLE_CITY:
         raise Rejected(f"no carrier serves {parcel.city}", reason="NO_ROUTE")
-    record(parcel.label, "bookings", 1)
+    record(session, parcel.label, "bookings", 1)
 
 
 @book.compensate
-def cancel(parcel: Parcel, _response: None) -> None:
-    record(parcel.label, "bookings", -1)
+def cancel(parcel: Parcel, _response: None, session: Session) -> None:
+    record(session, parcel.label, "bookings", -1)
 
 
-@carrier.step
-def collect(parcel: Parcel) -> None:
+@carrier.transaction
+def collect(parcel: Parcel, session: Session) -> None:
     """Fetch a parcel that was delivered."""
-    record(parcel.label, "bookings", -1)
+    record(session, parcel.label, "bookings", -1)
 
 
-@orders.step
-def confirm(order: Order) -> None:
-    record(order.name, "confirmations", 1)
+@orders.transaction
+def confirm(order: Order, session: Session) -> None:
+    record(session, order.name, "confirmations", 1)
 
 
-@help_desk.step
-def open_ticket(letter: DeadLetterNotice) -> None:
+@help_desk.transaction
+def open_ticket(letter: DeadLetterNotice, session: Session) -> None:
     text = f"{letter.saga_id}, {letter.direction.lower()} of {letter.step}: {letter.message}"
-    with barrier.transaction(sessions) as session:
-        session.add(Ticket(dead_letter_id=letter.dead_letter_id, text=text))
+    session.add(Ticket(dead_letter_id=letter.dead_letter_id, text=text))

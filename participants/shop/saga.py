@@ -43,23 +43,18 @@ Send = method(NotificationsServiceServicer.Send, SendRequest, SendResponse)
 order = Saga("order", input=PlaceOrder, output=OrderPlaced, timeout=timedelta(minutes=5))
 wanted = order.input
 
-# Compensations read the action's response from the barrier, so they work even if the reply was lost.
+# The protos name the compensations. Those read the action's response from the barrier, so they survive a lost reply.
 create_order = order.step(
     "create_order",
     CreateOrder(customer_id=wanted.customer_id, sku=wanted.sku, quantity=wanted.quantity, total=wanted.total),
-    compensation=lambda done: CancelOrder(order_id=done.order_id),
 )
 
-reserve = order.step(
-    "reserve",
-    Reserve(sku=wanted.sku, quantity=wanted.quantity),
-    compensation=lambda done: Release(reservation_id=done.reservation_id),
-)
+reserve = order.step("reserve", Reserve(sku=wanted.sku, quantity=wanted.quantity))
 
 authorize = order.step(
     "authorize",
     Authorize(customer_id=wanted.customer_id, amount=wanted.total, statement_text="SHOP"),
-    compensation=lambda done: Void(authorization_id=done.authorization_id, reason="order failed"),
+    compensation=Void(reason="order failed"),  # An annotation cannot hold this text.
 )
 
 ship = order.pivot(

@@ -14,6 +14,8 @@ from tests.support.docs.pages import BLOCK, CHECKOUT, DOCS, TUTORIAL, apply_diff
 
 pytestmark = pytest.mark.slow
 
+WHOLE_MATRIX = "python -m amends.testing faults:SALE"
+
 
 def run(terminal, command, shown):
     if command.endswith(" &"):
@@ -49,6 +51,8 @@ def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(ter
     for name in ("first-saga", "crash-recovery", "database", "fault-matrix"):
         follow(terminal, DOCS / "tutorial" / f"{name}.md")
     no_inference.check("box_office.py", "-m amends.testing")
+    cases, consistent = re.search(r"cases=(\d+) consistent=(\d+)", terminal.run(WHOLE_MATRIX)).groups()
+    assert int(cases) == int(consistent) > 20
 
 
 @pytest.mark.timeout(300)

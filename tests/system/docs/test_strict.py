@@ -1,0 +1,56 @@
+"""The deployment guide demands `amends check --strict`, so every saga that a reader may copy must pass it."""
+
+import json
+import re
+
+import pytest
+
+from tests.support.docs.pages import CHECKOUT, DOCS, README, named_files
+
+GUIDES = DOCS / "guides"
+STAND_INS = {
+    "README.md": {"buy"},
+    "first-saga.md": {"sale"},
+    "separate-coordinator.md": {"ticket"},
+    "child-sagas.md": {"shipment", "order"},
+    "dead-letters.md": {"order"},
+    "defining-sagas.md": {"trip", "sale", "payout"},
+    "function-steps.md": {"gift"},
+    "web-frameworks.md": {"purchase"},
+}
+"""The sagas whose pivot only prints or returns a fixed answer. They illustrate another feature."""
+NEEDS = {"web-frameworks.md": [GUIDES / "client-driven.md"]}
+
+
+def sagas_in(files):
+    return [name for name, text in files.items() if re.search(r"= (amends\.)?Saga\(\"", text)]
+
+
+PAGES = [page for page in (README, *DOCS.glob("tutorial/*.md"), *GUIDES.glob("*.md")) if sagas_in(named_files(page))]
+
+
+@pytest.mark.parametrize("page", sorted(PAGES), ids=lambda page: page.name)
+def test_sagas_of_a_page_pass(terminal, page):
+    terminal.copy(*NEEDS.get(page.name, ()), page)
+    files, stand_ins = named_files(page), STAND_INS.get(page.name, set())
+    terminal.environment["DATABASE_URL"] = "sqlite:///sagas.db"
+    for proto in (name for name in files if name.endswith(".proto")):
+        terminal.run(f"amends generate {proto}")
+    command = f"amends check --strict --json {' '.join(sagas_in(files))}"
+    printed = terminal.run(command, status=int(bool(stand_ins)))
+    definitions = json.JSONDecoder().raw_decode(printed[printed.index('{\n  "definitions"') :])[0]["definitions"]
+    assert [each["faults"] for each in definitions if each["faults"]] == []
+    assert {each["name"] for each in definitions if each["warnings"]} == stand_ins
+
+
+def test_sagas_of_the_example_participants_pass(terminal):
+    folder = CHECKOUT / "participants"
+    files = {path: path.read_text("utf-8") for path in folder.glob("*/*.py")}
+    modules = [f"{path.parent.name}.{path.stem}" for path in sagas_in(files)]
+    assert {"shop.saga", "django_shop.checkout", "fulfilment.sagas"} < set(modules)
+    terminal.environment |= {
+        "DJANGO_SETTINGS_MODULE": "django_shop.settings",
+        "DJANGO_SHOP_DATA": str(terminal.folder),
+        "DJANGO_SHOP_PAYMENT_API": f"http://{terminal.address(7300)}",
+    }
+    assert terminal.run(f"amends check --strict {' '.join(modules)}").count(": fine, version") >= len(modules)
