@@ -145,7 +145,7 @@ class DrivenSaga(SagaReferences, ABC):
         with (
             saga_wait([method.method.full_name]),
             session.transport.notices.waiting_for(self.saga_id),
-            self._claims.requesting(name, may_outlive=not options.get("read_only")),
+            self._claims.requesting(name, read_only=bool(options.get("read_only")), may_outlive=True),
         ):
             while True:
                 response, sent_s = await session.send_timed(

@@ -21,8 +21,8 @@ class Claims:
     def __init__(self) -> None:
         self.listener: Callable[[str], None] | None = None
         """Called with each claimed step, in the task that claims it."""
-        self.guard: Callable[[str], None] | None = None
-        """Called with each step before its request is sent. It raises to refuse the step."""
+        self.guard: Callable[[str, bool], None] | None = None
+        """Called with each step and its `read_only` before its request is sent. It raises to refuse the step."""
         self.recorder: Callable[[str], Awaitable[None]] | None = None
         """Awaited with each step that has succeeded, before the code that requested it continues."""
         self.is_assumed = False
@@ -51,15 +51,15 @@ class Claims:
             await self.recorder(name)
 
     @contextmanager
-    def requesting(self, name: str, *, may_outlive: bool) -> Generator[None]:
+    def requesting(self, name: str, *, read_only: bool, may_outlive: bool) -> Generator[None]:
         """Mark a step as running. `may_outlive` says that it can still take effect after the block is interrupted."""
         if self.guard:
-            self.guard(name)
+            self.guard(name, read_only)
         self._running[name] += 1
         try:
             yield
         except (asyncio.CancelledError, CoordinatorUnavailableError):
-            if may_outlive:
+            if may_outlive and not read_only:
                 self._unseen[name] = None
             raise
         finally:

@@ -122,7 +122,7 @@ class OpenSaga(DrivenSaga):
         self._running()
         request = self._requests.announce(name, compensation, options)
         assert compensation is not None  # `announce` has checked it
-        with self._claims.requesting(name, may_outlive=False):
+        with self._claims.requesting(name, read_only=False, may_outlive=False):
             async with self._effects.announced(request, compensation.method.request) as effect:
                 self._claims.claim([name])
                 yield effect

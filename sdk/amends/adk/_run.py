@@ -134,10 +134,10 @@ class Run:
     """The events of the agents that tools have run in other sessions."""
     unrecorded: dict[str, Requester] = field(default_factory=dict[str, Requester])
     """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet."""
-    last_steps: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """See `LAST_STEPS`."""
+    tool_steps: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """See `TOOL_STEPS`."""
     unrecorded_calls: set[str] = field(default_factory=set[str])
-    """The calls whose entry in `last_steps` no event holds yet."""
+    """The calls whose entry in `tool_steps` no event holds yet."""
     asked: dict[str, str] = field(default_factory=dict[str, str])
     """The stage behind each question of this run, by the question's id. A custom agent can drop the event."""
     staged: dict[str, dict[str, str | None]] = field(default_factory=dict[str, dict[str, str | None]])

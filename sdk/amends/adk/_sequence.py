@@ -47,14 +47,14 @@ from amends.adk._pipeline.sub_agents import asking, earlier_abort, in_order, is_
 from amends.adk._pipeline.unsent_messages import append_to_copy, cannot_repeat, earlier_context, has_stage
 from amends.adk._records.history import RUNNING, USER, Link, Record, descendants
 from amends.adk._records.keys import CLOSED, CONTINUES, GIVEN, IN_SAGA, LAYOUT, READ, STATE_KEYS, STEP
-from amends.adk._records.steps import Steps, call_digest, call_of, is_step_of, read_saga, slug
+from amends.adk._records.steps import Steps, call_digest, call_of, is_named_after, is_step_of, read_saga, slug
 from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.adk._repairs.resume import load_invocation, reload_session
 from amends.adk._repairs.routing import hand_over, other_asker, prepare_router
 from amends.adk._replay.own_steps import (
     hide_records,
     judge_skipped,
-    load_last_steps,
+    load_tool_steps,
     record_result,
     step_claimed,
     step_requested,
@@ -111,7 +111,8 @@ class SagaSequence(NodeAgent):
     required_tools: Sequence[str] = ()
     """Names of tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool.
 
-    A plain tool has succeeded if the last step that one of its calls requested from `current_saga()` has.
+    A call of a plain tool is judged by its steps from `current_saga()`. Of those named after it, such as "reserve_tea"
+    for `reserve`, the last must succeed. If it has none, it needs steps that are not read-only, and all must succeed.
     """
     reset_keys: Sequence[str] = ()
     """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts."""
@@ -474,7 +475,7 @@ class SagaSequence(NodeAgent):
         earlier = run.history.events() if run.ctx.is_resumable else run.history.invocation()
         run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed(), run.agents)
         run.restarts.is_strict = run.is_strict
-        load_last_steps(run)
+        load_tool_steps(run)
         hide_records(run)
         keep_finished(run)
         run.known = place.known
@@ -601,8 +602,12 @@ def _missing_tools(run: Run, required: Sequence[str], succeeded: list[str]) -> l
     stages = {step: each.author for each in events if (step := (each.custom_metadata or {}).get(STEP))}
     tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
     callers = {step: stages.get(step) or tools.get(call_of(step), "") for step in succeeded}
-    # Only a call's last step counts, because a tool may get a price and then catch the rejection of its charge.
-    done = {*stages.values(), *(tool for tool, step in run.last_steps.values() if step in callers)}
+    done = {*stages.values()}
+    for tool, *steps in run.tool_steps.values():
+        # A tool may catch the rejection of its charge, and have a price or a log entry that succeeded.
+        named = [step for step in steps if is_named_after(tool, step)]
+        if all(step in callers for step in named[-1:] or steps):
+            done.add(tool)
     others = (name for name in required if name not in done)
     return [name for name in others if not any(is_step_of(name, *each) for each in callers.items())]
 

@@ -64,12 +64,12 @@ async def test_required_tool_needs_its_own_step(chat, pauses, kind, required, ra
 
 
 def own_tool(name, *steps):
-    """Return a plain tool that requests these steps, and catches their rejections."""
+    """Return a plain tool that requests these steps. One that ends in "!" is rejected, and the tool catches that."""
 
     async def tool() -> None:
         for step in steps:
             with suppress(StepRejected):
-                await current_saga().call(step, work, Job(step))
+                await current_saga().call(step.rstrip("!"), work, Job("rejected" if step.endswith("!") else step))
 
     tool.__name__ = name
     return FunctionTool(tool)
@@ -80,10 +80,16 @@ def own_tool(name, *steps):
     ("place", "tool", "required", "status"),
     [
         ("direct", ["reserve", "reserve_tea"], "reserve", "committed"),
-        ("direct", ["reserve", "rejected", "tea"], "reserve", "committed"),
+        ("direct", ["reserve", "tea", "cake"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea!", "reserve_coffee"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea", "notify!"], "reserve", "committed"),
         ("direct", ["reserve"], "reserve", "compensated"),
-        ("direct", ["reserve", "rejected"], "reserve", "compensated"),
-        ("direct", ["charge", "charge_preview", "rejected"], "charge", "compensated"),
+        ("direct", ["reserve", "tea!"], "reserve", "compensated"),
+        ("direct", ["charge", "charge_preview", "charge!"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview", "charge_card!"], "charge", "compensated"),
+        ("direct", ["charge", "price", "pay!"], "charge", "compensated"),
+        ("direct", ["charge", "charge!", "log_decline"], "charge", "compensated"),
+        ("direct", ["charge", "pay!", "log_decline"], "charge", "compensated"),
         ("direct", ["preview", "charge_preview"], "charge", "compensated"),
         ("delegated", ["reserve", "reserve_tea"], "reserve", "committed"),
         ("delegated", ["reserve", "reserve_tea"], "helper", "committed"),
@@ -101,12 +107,24 @@ async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, t
 
 
 @rehearsed
-async def test_required_tool_counts_in_a_session_without_last_steps(chat):
+async def test_required_tool_that_only_reads_has_not_succeeded(chat):
+    async def charge() -> None:
+        await current_saga().call("price", work, Job("price"), read_only=True)
+
+    order = chat.sequence(agent("clerk", ("charge", {}), tool=FunctionTool(charge)), required_tools=["charge"])
+    assert await chat.start(order, True) == ("compensated", "required tools did not succeed: charge")
+
+
+@pytest.mark.parametrize(
+    ("steps", "status"), [(["reserve_tea"], "committed"), (["reserve_tea!", "log_decline"], "compensated")]
+)
+@rehearsed
+async def test_required_tool_counts_in_a_session_of_an_earlier_release(chat, steps, status):
     """Earlier releases recorded only which call received a step's result."""
-    order = chat.sequence(agent("clerk", ("reserve", {}), tool=own_tool("reserve", "reserve_tea")), asking("b"))
+    order = chat.sequence(agent("clerk", ("reserve", {}), tool=own_tool("reserve", *steps)), asking("b"))
     await chat.start(order, True)
     order.required_tools = ["reserve"]
-    assert await chat.answer(0) == COMMITTED
+    assert (await chat.answer(0))[0] == status
 
 
 @pytest.mark.parametrize("has_router", [False, True])

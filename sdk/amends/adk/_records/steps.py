@@ -86,6 +86,11 @@ def is_step_of(name: str, step: str, caller: str) -> bool:
     return step == name or (tool_of(step) == slug(name) and not is_other)
 
 
+def is_named_after(tool: str, step: str) -> bool:
+    """Return whether a step's name begins with a tool's, as "reserve" and "reserve_tea" do for `reserve`."""
+    return f"{step}_".startswith(f"{slug(tool)}_")
+
+
 async def read_saga(saga: OpenSaga) -> Saga:
     """Fetch a saga without masking. The steps of earlier runs are sent again with their sensitive fields."""
     return await saga._session.read()  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
@@ -281,7 +286,7 @@ class Steps:
     def mark_unproven(self) -> None:
         self._claims.is_assumed = True
 
-    def watch(self, on_request: Callable[[str], None], on_claim: Callable[[str], None]) -> None:
+    def watch(self, on_request: Callable[[str, bool], None], on_claim: Callable[[str], None]) -> None:
         self._claims.guard, self._claims.listener = on_request, on_claim
 
     def record_with(self, recorder: Callable[[str], Awaitable[None]]) -> None:

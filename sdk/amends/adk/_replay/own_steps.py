@@ -21,15 +21,15 @@ from amends.adk._records.keys import (
     ASSUMED,
     DROPPED,
     INPUTS,
-    LAST_STEPS,
     OWN_STEPS,
     PATH,
     RECEIVED,
     RESTORED,
     STEP,
+    TOOL_STEPS,
     UNCLAIMED,
 )
-from amends.adk._records.steps import call_digest, call_of
+from amends.adk._records.steps import call_digest, call_of, is_named_after
 from amends.adk._restarts.reruns import ADVICE, CODE, STEP_NAME, fact
 from amends.adk._restarts.skipped_steps import Path, custom_children, path_of
 from amends.adk._restarts.turn_inputs import changes_in
@@ -112,15 +112,23 @@ def _requester() -> str:
     return delegate.call if delegate else agent.name if agent else ""
 
 
-def step_requested(run: Run, name: str) -> None:
+def _add_tool_step(run: Run, name: str, read_only: bool) -> None:
+    """Add a step to the `TOOL_STEPS` of each required tool whose own code is running."""
+    if call_of(name) or (delegate := DELEGATE.get()) is None:
+        return
+    for call, tool in delegate.required.items():
+        if is_named_after(tool, name) or not read_only:
+            run.tool_steps[call] = [*run.tool_steps.get(call, [tool]), name]
+            run.unrecorded_calls.add(call)
+
+
+def step_requested(run: Run, name: str, read_only: bool) -> None:
     """Refuse a step of code that has started again and has visibly chosen differently."""
     reruns, turns = run.restarts.reruns, open_turns(run)
     has_effect = name not in run.steps.read_only
     is_new = has_effect and name not in run.requested and name not in run.steps.inherited
     run.requested.add(name)
-    if not call_of(name) and (delegate := DELEGATE.get()):
-        run.last_steps |= {call: [tool, name] for call, tool in delegate.required.items()}
-        run.unrecorded_calls.update(delegate.required)
+    _add_tool_step(run, name, read_only)
     detour = ""
     if has_effect or not reruns.around(turns):  # A rerun reads again, and that is no other branch.
         detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
@@ -286,8 +294,8 @@ def record_steps(run: Run, event: Event) -> None:
     if event.partial:
         return
     _record_inputs(run, event)
-    if calls := {call: run.last_steps[call] for call in run.unrecorded_calls}:
-        event.custom_metadata = {**(event.custom_metadata or {}), LAST_STEPS: calls}
+    if calls := {call: run.tool_steps[call] for call in run.unrecorded_calls}:
+        event.custom_metadata = {**(event.custom_metadata or {}), TOOL_STEPS: calls}
         run.unrecorded_calls.clear()
     actions, paths = event.actions, run.restarts.paths
     if event.author in paths and run.sequence.find_agent(event.author) is None:
@@ -331,14 +339,15 @@ def _owner(requester: Requester, event: Event) -> BaseAgent | None:
     return custom
 
 
-def load_last_steps(run: Run) -> None:
-    """Read the `LAST_STEPS` of earlier runs. Earlier releases recorded only the steps that succeeded."""
+def load_tool_steps(run: Run) -> None:
+    """Read the `TOOL_STEPS` of earlier runs. Earlier releases recorded only the steps that succeeded."""
     events = run.history.events()
     tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
     for metadata in (each.custom_metadata or {} for each in events):
-        received = metadata.get(RECEIVED, {}).items()
-        run.last_steps |= {call: [tools[call], step] for step, call in received if call in tools}
-        run.last_steps |= metadata.get(LAST_STEPS, {})
+        for step, call in metadata.get(RECEIVED, {}).items():
+            if call in tools and is_named_after(tools[call], step):
+                run.tool_steps.setdefault(call, [tools[call], step])
+        run.tool_steps |= metadata.get(TOOL_STEPS, {})
 
 
 def recorded_steps(run: Run) -> set[str]:
