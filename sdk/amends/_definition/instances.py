@@ -6,7 +6,7 @@ saga that the definition starts.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
@@ -73,7 +73,8 @@ class FrozenDefault(ComputedDefault):
     def is_at_risk(self) -> bool:
         """Return whether the value is the factory's, and a later call of the factory may give another.
 
-        A constant needs a factory only to make a new mutable object, as `lambda: ["a"]` does.
+        A factory that returns the same object twice may read a variable. One that builds a public value anew, as
+        `lambda: Decimal("0")` does, is taken for a literal.
         """
         field = self.codec.fields[self.name]
         try:
@@ -83,8 +84,7 @@ class FrozenDefault(ComputedDefault):
                 return False
         except Exception:  # noqa: BLE001 - a factory may raise anything if the user has passed the field instead
             return False
-        is_literal = first is not second and not isinstance(first, Hashable)
-        return not is_literal or field.rule.default_kind == PayloadField.DEFAULT_PRIVATE
+        return first is second or field.rule.default_kind == PayloadField.DEFAULT_PRIVATE
 
 
 def has_constant_factory(field: FieldCodec) -> bool:

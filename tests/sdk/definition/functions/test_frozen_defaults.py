@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, timedelta
+from decimal import Decimal
 from itertools import count
 from types import ModuleType, SimpleNamespace
 
@@ -104,6 +105,8 @@ def test_given_field_is_silent(warnings_of, kind, call):
         (list[str], lambda: ["standard"], False),
         (dict[str, int], lambda: {"a": 1}, False),
         (str, str, False),
+        (Decimal, lambda: Decimal("0.00"), False),
+        (timedelta, lambda: timedelta(days=1), False),
     ],
 )
 def test_only_a_factory_that_may_read_a_variable_warns(warnings_of, hint, factory, warns):
