@@ -271,7 +271,8 @@ class Service:
         only if the action happened. The step has `Guarantee.BARRIER`, and a lookup that reads the stored response.
 
         A step that opened `barrier.transaction` or `amends.django.atomic` itself can change to this decorator while
-        its sagas run.
+        its sagas run. If it did not declare `Guarantee.BARRIER`, deploy when none of its calls is in flight. The retry
+        of an interrupted call marks the saga `unproven`, and a pivot that is then rejected needs an operator.
 
         Raises:
             DefinitionError: The service names no database, the parameters do not fit it, or the name is taken.
@@ -401,7 +402,7 @@ class FunctionStep(Generic[Req, Res]):
         if len(parameters) != 1 + self.takes_session or parameters[0] in (None, NoneType) or response is None:
             raise DefinitionError(
                 f"step {self.name} must be annotated as (request: Request{self._session_text}) -> Response, or -> "
-                "None; a method takes `self` first"
+                "None; a method takes `self` first, and only a @service.transaction on SQLAlchemy takes a session"
             )
         message_class(parameters[0], f"the request type of {self.name}")
         message_class(response, f"the return type of {self.name}")

@@ -307,6 +307,11 @@ def test_declaration_must_fit_the_database(database, function, problem):
     assert theatre.steps == ()
 
 
+def test_plain_step_with_a_session_is_told_of_transaction():
+    with pytest.raises(DefinitionError, match=r"only a @service\.transaction on SQLAlchemy takes a session"):
+        new_service(barrier=sessionmaker()).step(with_session)
+
+
 def test_compensation_must_take_the_session():
     def release(order: Order, response: None) -> None: ...
 
