@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from contextlib import suppress
 from dataclasses import replace
@@ -255,8 +256,17 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         is_final=trailers.get(headers.RETRY) == "no" and outcome is Outcome.UNKNOWN,
         forbids_retry=trailers.get(headers.RETRY) == "never" and outcome is Outcome.UNKNOWN,
         retry_delay_us=_retry_delay_us(details),
-        full_limit=str(trailers.get(headers.FULL, "")) if outcome is Outcome.NOT_SENT else "",
+        full_limit=clean_text(str(trailers.get(headers.FULL, ""))) if outcome is Outcome.NOT_SENT else "",
+        full_rate=_rate(trailers.get(headers.RATE, "0")),
     )
+
+
+def _rate(text: str | bytes) -> float:
+    """Return 0 for anything but a rate that allows a call at least once in `MAX_RETRY_DELAY_US`."""
+    with suppress(ValueError):
+        if 1e6 / MAX_RETRY_DELAY_US <= (rate := float(text)) < math.inf:
+            return rate
+    return 0.0
 
 
 def _unknown(status_code: str, message: str) -> AttemptResult:

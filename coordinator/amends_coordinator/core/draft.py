@@ -66,6 +66,8 @@ class IntentChanges(TypedDict, total=False):
     attempt: int
     attempts: tuple[Attempt, ...]
     next_attempt_time: Instant | None
+    waits_for: str
+    created_time: Instant
     unsettled: bool
     refusals: int
     spent_us: int
@@ -166,7 +168,7 @@ class Draft(SagaView):
                 self.close_dead_letter(letter)
         self._progressed = True
         changes["state"] = move_intent(intent.state, move)
-        changes["next_attempt_time"] = None
+        changes["next_attempt_time"], changes["waits_for"] = None, ""
         return self.put(intent, **changes)
 
     def announce(self, intent: Intent, deadline_time: Instant) -> None:
@@ -174,6 +176,8 @@ class Draft(SagaView):
         number = intent.attempt + 1
         if number == 1:
             self._progressed = True
+        if intent.waits_for:
+            intent = replace(intent, waits_for="", created_time=self.at.now if number == 1 else intent.created_time)
         attempt = Attempt(number=number, node=self.at.node, start_time=self.at.now)
         if self.plan.child_call_count and intent.is_child:
             attempt = replace(attempt, child_id=_next_child_id(self.saga.id, intent))

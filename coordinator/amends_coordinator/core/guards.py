@@ -49,6 +49,11 @@ def is_open(intent: Intent | None, event: AttemptEnded) -> bool:
     return intent is not None and intent.in_flight and intent.attempt == event.attempt
 
 
+def was_turned_away(answer: AttemptResult) -> bool:
+    """Whether a call found no room and did not run, so that its attempt may be taken back (S13)."""
+    return bool(answer.full_limit) and answer.outcome is Outcome.NOT_SENT
+
+
 def is_proof(intent: Intent, outcome: Outcome) -> bool:
     """Whether a refusal proves that the action never runs.
 
@@ -180,10 +185,10 @@ def settles_late(step: StepPlan, action: Intent, lookup: Intent) -> bool:
 def settled_time(step: StepPlan, action: Intent) -> int:
     """Return the time after which, according to `settle_delay`, the action's last attempt can no longer arrive."""
     deadline_time = action.attempt_start_time + step.action.timeout_us
-    # An attempt that waited for the ledger, the lease or a slot was sent later than its row says.
+    # An attempt that waited for the ledger or the lease was sent later than its row says.
     last = action.attempts[-1] if action.attempts else None
     if last is not None and last.outcome is Outcome.UNKNOWN and not last.status_code:
-        deadline_time += step.action.timeout_us  # its node is gone, so assume the longest wait for a slot
+        deadline_time += step.action.timeout_us  # its node is gone, and an older release may have queued it this long
     ended_time = None if last is None else last.end_time
     landed_time = deadline_time if ended_time is None else max(deadline_time, ended_time)
     return landed_time + (step.settle_delay_us or 0)

@@ -80,7 +80,7 @@ def max_queue_wait_us(saga: Saga, call: Intent) -> int | None:
 
 
 def waits_only_for_calls(saga: Saga) -> bool:
-    """Whether a saga can wait in a participant's queue, because it has nothing to decide until a call is answered.
+    """Whether a saga can wait for a slot in the ledger, because it has nothing to decide until a call is answered.
 
     Any other saga may have to be loaded when it is due, even if it cannot call. The saga's own timeout needs no such
     care, because the ledger lets it bypass the queues.
@@ -89,14 +89,12 @@ def waits_only_for_calls(saga: Saga) -> bool:
         return not _delays_older_steps(saga)
     if not saga.plan.has_timers:
         return saga.client is None or not _has_pending_effect(IndexedIntents.of(saga.intents))
-    if not saga.begun:
-        return not saga.plan.starts_with_timer
     return _NEED_NO_ANSWER.isdisjoint(SagaView(saga).index.timers.lists)
 
 
 def waits_while_participant_replies(saga: Saga) -> bool:
     """Whether only an outage lets a saga move on without an answer, so it can queue until there is one."""
-    return saga.begun and _TIMEOUTS.isdisjoint(SagaView(saga).index.timers.lists)
+    return _TIMEOUTS.isdisjoint(SagaView(saga).index.timers.lists)
 
 
 def _has_pending_effect(intents: IndexedIntents) -> bool:

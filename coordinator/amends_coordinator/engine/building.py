@@ -7,6 +7,7 @@ the sender of an invalid payload gets the error.
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -20,9 +21,11 @@ from amends_coordinator.definitions.payloads.repeats import with_sent_digest
 from amends_coordinator.definitions.payloads.wire import request_to_send
 from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US
 from amends_coordinator.definitions.validation.step_calls import annotation_of
+from amends_coordinator.engine.execution.lines import Ticket
+from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
 from amends_coordinator.ports.engine import BuilderUnavailableError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
-from amends_coordinator.ports.participants import CallRequest
+from amends_coordinator.ports.participants import NO_SLOT, CallRequest, Line
 
 if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -85,4 +88,28 @@ async def _send(
         call, mismatch = context.router.route(replace(call, direction=Direction.LOOKUP), stored, definition)
         if mismatch is not None:
             return mismatch
-    return await context.participants.call(replace(call, direction=ACTION))
+    return await _call_in_turn(context, replace(call, direction=ACTION))
+
+
+async def _call_in_turn(context: DriverContext, call: CallRequest) -> AttemptResult:
+    """Wait for a slot for at most the call's timeout. A client waits for the result, so the call precedes actions."""
+    line, turn = Line(call.participant, call.method, is_action=False, code_versions=call.code_versions), asyncio.Event()
+    ticket = Ticket(line, QuotaKey(call.participant, Reach.SERVED, is_large=False), "", call.step, None, turn.set)
+    end_s = asyncio.get_running_loop().time() + call.timeout_us / 1e6
+    while True:
+        try:
+            if full := context.lines.try_slot(ticket):
+                turn.clear()
+                context.lines.enter(ticket, full, call.step_time)
+                async with asyncio.timeout_at(end_s):
+                    await turn.wait()
+            deadline_time = Instant(context.clock.now() + call.timeout_us)
+            answer = await context.participants.call(
+                replace(call, slot=ticket.slot or NO_SLOT, deadline_time=deadline_time)
+            )
+        except TimeoutError:
+            return AttemptResult(outcome=Outcome.NOT_SENT, message=f"the call still waits for {ticket.waits_for}")
+        finally:
+            context.lines.leave(ticket)
+        if not answer.full_limit or asyncio.get_running_loop().time() >= end_s:
+            return answer

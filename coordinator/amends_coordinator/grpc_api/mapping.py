@@ -33,6 +33,7 @@ from amends_coordinator.engine.registry.connections import connection_message
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import wrap_unconvertible
 from amends_coordinator.ports.ledger import FoundLetter, UnreadableDefinitionError
 from amends_coordinator.ports.ledger.holds import Hold, HoldScope
+from amends_coordinator.ports.ledger.waiting import WaitKind
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -115,6 +116,8 @@ def write_summary(
         _write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
         message.purged = True
+    if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
+        message.waits_for = stored.waits_for.name
     if saga.links is not None and (parent := saga.links.parent) is not None:
         message.parent_saga_id, message.parent_step = parent.saga_id, parent.step
     if saga.metadata:
@@ -238,13 +241,14 @@ def intent_message(
         resolved_by=intent.resolved_by,
         participant=intent.participant,
         child_saga_id=intent.child_id,
+        waits_for=intent.waits_for,
     )
     if isinstance(stored.saga.plan, ClientPlan):
         message.template_version = stored.saga.plan.added[intent.step].template.version
     elif isinstance(form := stored.saga.plan.by_name[intent.step].form, SleepPlan):
         elapsed_us = (intent.next_attempt_time or intent.updated_time) - intent.created_time
         message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
-    if intent.attempt and not intent.by_client:  # zero attempts means that the request could not be built
+    if (intent.attempt or intent.waits_for) and not intent.by_client:  # otherwise the request was not built
         request_type = definition.request_type(intent.step, intent.direction)
         _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))
     _write_response(message, stored, intent, definition)

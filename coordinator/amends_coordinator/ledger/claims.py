@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.core.restore import resume_paused
 from amends_coordinator.ports.ledger import Claimed, Write
+from amends_coordinator.ports.ledger.waiting import WaitKind
 from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
@@ -80,7 +81,8 @@ class ClaimSelector:
         self.picked[saga_id] = None
         if waits_for is not None:
             count = self._waiting[waits_for] = self._waiting.get(waits_for, 0) + 1
-            if count >= self._room.left.get(waits_for, self._room.each):
+            each = self._room.each_line if waits_for.kind is WaitKind.LINE else self._room.each
+            if count >= self._room.left.get(waits_for, each):
                 self.saturated.add(waits_for)
         return True
 

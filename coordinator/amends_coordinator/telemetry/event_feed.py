@@ -76,8 +76,8 @@ class EventFeed(LogTelemetry):
                 self._emit_retry(saga, intent)
             return
         outcome = attempts[-1].outcome if attempts else None
-        if intent.waiting and outcome in (Outcome.NOT_SENT, None):
-            return  # reported by `call_not_sent`
+        if intent.waits_for or (intent.waiting and outcome in (Outcome.NOT_SENT, None)):
+            return  # no attempt has ended, or `call_not_sent` reports it
         self._waiting.get(saga.id, set()).discard(intent.key)
         self._emit(
             CallEnded(

@@ -63,6 +63,8 @@ class LogTelemetry:
         if intent.state is IntentState.FAILED:
             step = {names.STEP: intent.step, names.STATUS_CODE: intent.last_code}
             self._log.warning(names.STEP_FAILED, **_saga_fields(saga), **step)
+        elif intent.waits_for and self._is_first_in_a_minute(f"queued {intent.method}"):
+            self._log.info(names.CALLS_QUEUED, **{names.METHOD: intent.method, names.WAITS_FOR: intent.waits_for})
         if self._debug:
             self._log.debug(
                 names.INTENT_MOVED,
@@ -96,12 +98,8 @@ class LogTelemetry:
     def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: AttemptResult) -> None:
         """Warn once a minute per method, however many sagas are waiting."""
         method = saga.plan.by_name[step].call(direction).method
-        now_s = time.monotonic()
-        if now_s < self._quiet_until_s.get(method, now_s):
+        if not self._is_first_in_a_minute(method):
             return
-        if len(self._quiet_until_s) >= METHODS_REMEMBERED:
-            self._quiet_until_s.clear()
-        self._quiet_until_s[method] = now_s + QUIET_S
         self._log.warning(
             names.CALL_NOT_SENT,
             **{
@@ -112,6 +110,15 @@ class LogTelemetry:
                 names.DIRECTION: direction.value,
             },
         )
+
+    def _is_first_in_a_minute(self, subject: str) -> bool:
+        now_s = time.monotonic()
+        if now_s < self._quiet_until_s.get(subject, now_s):
+            return False
+        if len(self._quiet_until_s) >= METHODS_REMEMBERED:
+            self._quiet_until_s.clear()
+        self._quiet_until_s[subject] = now_s + QUIET_S
+        return True
 
     def late_answer(self, saga: Saga) -> None:
         if self._debug:

@@ -6,6 +6,7 @@ and participants, never from sagas or errors, and their number is bounded.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from opentelemetry.metrics import CallbackOptions, Observation
@@ -204,9 +205,10 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
 
     state, participant = names.LABEL_STATE, names.LABEL_PARTICIPANT
     gauge(names.METRIC_RUNNING, "{saga}", "Unfinished sagas.", state, gauges.running)
+    gauge(names.METRIC_QUEUED, "{saga}", "Sagas that only wait for a slot.", names.LABEL_METHOD, gauges.queued_sagas)
     gauge(names.METRIC_DEAD_LETTER_OPEN, "{dead_letter}", "Open dead letters.", "", gauges.open_dead_letters)
     gauge(names.METRIC_IN_FLIGHT, "{call}", "Calls in flight.", participant, gauges.in_flight)
-    gauge(names.METRIC_QUEUE, "{call}", "Calls waiting for participant capacity.", participant, gauges.queued)
+    gauge(names.METRIC_QUEUE, "{call}", "Calls that wait for a slot in this node's memory.", participant, gauges.queued)
     gauge(names.METRIC_HOLD_OLDEST_AGE, "s", "Age of the oldest hold, or 0.", names.LABEL_SCOPE, gauges.oldest_holds)
     used = "Share of the validity period that the node's TLS certificate has spent, or 0."
     gauge(names.METRIC_CERTIFICATE_USED, "{lifetime}", used, "", lambda: {"": gauges.certificate_lifetime_used})
@@ -252,6 +254,12 @@ class Gauges:
     def running(self) -> Mapping[str, float]:
         measures = self._measures
         return {} if measures is None else {state.value.lower(): count for state, count in measures.unfinished.items()}
+
+    def queued_sagas(self) -> Mapping[str, float]:
+        counts = Counter[str]()
+        for queue, count in () if self._measures is None else self._measures.queued.items():
+            counts[queue.method] += count
+        return counts
 
     def open_dead_letters(self) -> Mapping[str, float]:
         measures = self._measures

@@ -36,6 +36,7 @@ ERROR = "error"
 COUNT = "count"
 VARIABLE = "variable"
 SETTING = "setting"
+WAITS_FOR = "waits_for"
 
 # ---- events ----------------------------------------------------------------------------------------------------------
 SAGA_STARTED = "saga started"
@@ -46,6 +47,7 @@ INTENT_MOVED = "intent moved"
 STEP_FAILED = "best-effort step failed"
 DEAD_LETTER_OPENED = "dead letter opened"
 CALL_NOT_SENT = "call not sent"
+CALLS_QUEUED = "calls wait for a slot"
 LATE_ANSWER = "late answer dropped"
 REQUEST_REFUSED = "request refused"
 SAGA_UNREADABLE = "saga unreadable"
@@ -123,6 +125,7 @@ METRIC_STALLED_OLDEST_AGE = "amends.saga.stalled.oldest_age"
 METRIC_HOLD_OLDEST_AGE = "amends.hold.oldest_age"
 METRIC_CERTIFICATE_USED = "amends.certificate.lifetime_used"
 METRIC_RUNNING = "amends.saga.running"
+METRIC_QUEUED = "amends.saga.queued"
 METRIC_DURATION = "amends.saga.duration"
 METRIC_COMPENSATION_DURATION = "amends.compensation.duration"
 METRIC_DEAD_LETTER_OPENED = "amends.dead_letter.opened"
@@ -158,6 +161,7 @@ LABELS: Mapping[str, tuple[str, ...]] = {
     METRIC_GIVEN_UP: (LABEL_DEFINITION, LABEL_REASON),
     METRIC_HOLD_OLDEST_AGE: (LABEL_SCOPE,),
     METRIC_RUNNING: (LABEL_STATE,),
+    METRIC_QUEUED: (LABEL_METHOD,),
     METRIC_DURATION: (LABEL_DEFINITION, LABEL_OUTCOME),
     METRIC_COMPENSATION_DURATION: (LABEL_DEFINITION,),
     METRIC_DEAD_LETTER_OPENED: (LABEL_REASON,),

@@ -37,6 +37,7 @@ ROW_CHECKED = "amends-row-checked"
 ABORT = "amends-abort-bin"
 RETRY = "amends-retry"
 FULL = "amends-full"
+RATE = "amends-rate"
 EXCEPTION = "amends-exception-bin"
 STATUS_DETAILS = "grpc-status-details-bin"
 

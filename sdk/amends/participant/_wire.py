@@ -87,14 +87,12 @@ def _retry_info(delay: timedelta | None) -> error_details_pb2.RetryInfo | None:
     return info
 
 
-def full(limit: str, delay_s: float, *, participant: str) -> Refusal:
+def full(limit: str, delay_s: float, rate: float | None, *, participant: str) -> Refusal:
     """Turn a call away until `limit` has room. The code is not UNAVAILABLE, for which a proxy may eject the host."""
     info = error_details_pb2.RetryInfo()
     info.retry_delay.FromTimedelta(timedelta(seconds=min(delay_s, MAX_RETRY_DELAY.total_seconds())))
-    text, trailers = (
-        f"{participant} has reached its limit for {limit}",
-        ((headers.EXECUTED, "no"), (headers.FULL, limit)),
-    )
+    text = f"{participant} has reached its limit for {limit}"
+    trailers = ((headers.EXECUTED, "no"), (headers.FULL, limit), *([(headers.RATE, repr(rate))] if rate else ()))
     return status(grpc.StatusCode.RESOURCE_EXHAUSTED, text, trailers, info if delay_s else None)
 
 

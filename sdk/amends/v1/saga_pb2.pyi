@@ -253,6 +253,7 @@ class Saga(_message.Message):
     TRACE_ID_FIELD_NUMBER: _builtins.int
     PARENT_SAGA_ID_FIELD_NUMBER: _builtins.int
     PARENT_STEP_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -305,6 +306,10 @@ class Saga(_message.Message):
     """The saga that started this one, as a child or to call its `on_dead_letter` step. Empty if a client started it."""
     parent_step: _builtins.str
     """The parent's step that started this saga. Empty for an `on_dead_letter` step."""
+    waits_for: _builtins.str
+    """Set while the saga does nothing but wait for a slot at a participant, such as "a slot for mail.v1.Mail/Send at
+    mail". Such a saga is not stalled. The text is for people, and may change.
+    """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Unset once `purged`. In `GetSaga`, `ListSagas`, `WatchSaga` and operator responses, any payload
@@ -419,10 +424,11 @@ class Saga(_message.Message):
         trace_id: _builtins.str = ...,
         parent_saga_id: _builtins.str = ...,
         parent_step: _builtins.str = ...,
+        waits_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -544,7 +550,7 @@ class Intent(_message.Message):
         STATE_UNSPECIFIED: Intent._State.ValueType  # 0
         """Never sent."""
         STATE_PENDING: Intent._State.ValueType  # 1
-        """An attempt may be in flight, or a retry is scheduled."""
+        """An attempt may be in flight, a retry is scheduled, or the call waits for a slot."""
         STATE_SUCCEEDED: Intent._State.ValueType  # 2
         """The participant reported success."""
         STATE_REJECTED: Intent._State.ValueType  # 3
@@ -578,7 +584,7 @@ class Intent(_message.Message):
     STATE_UNSPECIFIED: Intent.State.ValueType  # 0
     """Never sent."""
     STATE_PENDING: Intent.State.ValueType  # 1
-    """An attempt may be in flight, or a retry is scheduled."""
+    """An attempt may be in flight, a retry is scheduled, or the call waits for a slot."""
     STATE_SUCCEEDED: Intent.State.ValueType  # 2
     """The participant reported success."""
     STATE_REJECTED: Intent.State.ValueType  # 3
@@ -647,6 +653,7 @@ class Intent(_message.Message):
     TEMPLATE_VERSION_FIELD_NUMBER: _builtins.int
     SLEEP_DURATION_FIELD_NUMBER: _builtins.int
     CHILD_SAGA_ID_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """Name of the step."""
     direction: Global___Direction.ValueType
@@ -679,6 +686,11 @@ class Intent(_message.Message):
     """The id of the child saga that the latest attempt starts or waits for, if the call is a saga. `method` is then
     "saga:" and the name of its definition. While the child needs an operator, `last_error` says why.
     """
+    waits_for: _builtins.str
+    """Set while the call waits for a slot: the limit that held it back when it began to wait, such as "the rate limit for
+    mail.v1.Mail/Send". The wait is no attempt, and `next_attempt_time` is then the call's place in its line. The text
+    is for people, and may change.
+    """
     @_builtins.property
     def request(self) -> _any_pb2.Any:
         """The request, the same bytes on every attempt."""
@@ -701,7 +713,7 @@ class Intent(_message.Message):
 
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
-        """When the first attempt was recorded."""
+        """When the first attempt was recorded or, until then, when the intent was created."""
 
     @_builtins.property
     def update_time(self) -> _timestamp_pb2.Timestamp:
@@ -737,10 +749,11 @@ class Intent(_message.Message):
         template_version: _builtins.str = ...,
         sleep_duration: _duration_pb2.Duration | None = ...,
         child_saga_id: _builtins.str = ...,
+        waits_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "next_attempt_time", b"next_attempt_time", "request", b"request", "response", b"response", "sleep_duration", b"sleep_duration", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "child_saga_id", b"child_saga_id", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "sleep_duration", b"sleep_duration", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "child_saga_id", b"child_saga_id", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "sleep_duration", b"sleep_duration", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import NodeFencedError
+from amends_coordinator.ports.participants import NO_SLOT
 from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1.scenario_pb2 import DoResponse, UndoResponse
 from tests.support.scenarios.sagas import ScenarioSaga, steps
@@ -25,7 +26,7 @@ from tests.support.scenarios.sagas import ScenarioSaga, steps
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
-    from amends_coordinator.core.model.ids import IdempotencyKey, StepName
+    from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow, Ledger, Started, StoredSaga
@@ -67,7 +68,10 @@ class Participants:
         finally:
             self._going_on.discard(request.key)
 
-    def withdraw(self, key: IdempotencyKey) -> None:
+    def reserve(self, line, waited_s):
+        return NO_SLOT
+
+    def attach(self, demand):
         pass
 
     def sides(self, saga_id: str) -> list[str]:

@@ -53,7 +53,7 @@ class Decision(Struct, frozen=True):
         return Decision(replace(self.saga, intents=intents), records, self.effects, self.changed)
 
     def followed_by(self, second: Decision) -> Decision:
-        """Merge in the decision that handled a binding failure of this one. `second` wins on conflicts."""
+        """Merge in the decision that follows this one before it is written. `second` wins on conflicts."""
         keys = {intent.key: None for intent in (*self.records.intents, *second.records.intents)}
         rows = IndexedIntents.of(second.saga.intents).by_key
         announced = {intent.key: None for intent in (*self.records.announced, *second.records.announced)}

@@ -526,27 +526,6 @@ class Plan:
         return bool(self.sleeps) or any(wait.single_answer or wait.continues_on_timeout for wait in waits)
 
     @cached_property
-    def starts_with_timer(self) -> bool:
-        """Whether a step with a timer can start before any call is answered."""
-        free: set[StepName] = set()
-        for step in self.steps:
-            if free.issuperset(step.after):
-                if step.has_timer:
-                    return True
-                if step.when is not None or not step.has_action:
-                    free.add(step.name)
-        return False
-
-    @cached_property
-    def first_steps(self) -> tuple[StepPlan, ...]:
-        return tuple(
-            step.declared
-            for step in self.steps
-            if step.declared.action.method
-            and all(isinstance(self.by_name[name].form, UndoOnlyPlan) for name in step.after)
-        )
-
-    @cached_property
     def point_of_no_return(self) -> StepName | None:
         """The pivot, or else the first retriable step. Without either, the commit is the point of no return."""
         for kind in (StepKind.PIVOT, StepKind.RETRIABLE):

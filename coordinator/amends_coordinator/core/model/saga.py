@@ -119,7 +119,9 @@ class Intent(Struct, frozen=True, kw_only=True):
         participant: The target of the latest attempt, or "" if none or several serve the method.
         attempt: The latest attempt's number, from 1. It is 0 if none was announced or the request could not be built.
         next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight. For a `WAITING` intent,
-            when the wait times out or the sleep ends.
+            when the wait times out or the sleep ends. For a queued call, a past time that gives its place in line.
+        waits_for: What a queued call waits for, such as a rate limit. Empty for any other intent.
+        created_time: A call that was queued before its first attempt gets that attempt's time, because its key is new.
         unsettled: An attempt had an unknown outcome that nothing has since proven, or its child may be running.
         spent_us: The time charged to the budget.
         spent_attempts: The attempts charged to the budget, if it limits them.
@@ -137,6 +139,7 @@ class Intent(Struct, frozen=True, kw_only=True):
     attempts: tuple[Attempt, ...] = ()
     attempts_left_out: Mapping[str, int] = NONE_LEFT_OUT
     next_attempt_time: Instant | None = None
+    waits_for: str = ""
     unsettled: bool = False
     refusals: int = 0
     spent_us: int = 0
@@ -210,7 +213,7 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def waiting(self) -> bool:
-        """Whether the call is in backoff."""
+        """Whether the call is in backoff, or queued for a slot."""
         return self.state is PENDING and self.next_attempt_time is not None
 
 

@@ -1,7 +1,7 @@
 """Releases the sagas of fenced nodes and claims due sagas that have no driver.
 
 The sweeper needs no traffic and survives ledger outages. When memory is full, sagas in the ledger go first: new sagas
-queue behind them until a sweep finds the backlog empty. A full participant quota delays only that participant's sagas,
+queue behind them until a sweep finds the backlog empty. A line with a backlog delays only its own sagas,
 and a lack of memory for large sagas delays only large ones.
 """
 
@@ -11,9 +11,10 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from amends_coordinator.engine.execution.quotas import EARLY_SWEEP_FRACTION, Quotas
-from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
-from amends_coordinator.ports.ledger.waiting import WaitReason, quota_queue
+from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
+from amends_coordinator.engine.execution.quota_keys import QuotaKey
+from amends_coordinator.ports.ledger import ClaimQuota, LedgerUnavailableError, UnreadableSagaError
+from amends_coordinator.ports.ledger.waiting import WaitKind
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
@@ -24,18 +25,19 @@ if TYPE_CHECKING:
 CLAIM_BATCH_SIZE = 200
 """Claims are batched so that other work can run in between."""
 
+EARLY_SWEEP_FRACTION = 0.1
+"""The fraction of the node's memory that must be free before an early sweep, which costs a transaction."""
 
 DEBOUNCE_S = 0.05
-"""Freed quota slots are collected for this long, because a claim must skip every saga that has none."""
+"""Freed places are collected for this long, because a claim must skip every saga that has none."""
 
 
 class Sweeper:
     """One node's sweep loop."""
 
-    def __init__(self, context: DriverContext, supervisor: Supervisor, quotas: Quotas) -> None:
+    def __init__(self, context: DriverContext, supervisor: Supervisor) -> None:
         self._context = context
         self._supervisor = supervisor
-        self._quotas = quotas
         self._wake = asyncio.Event()
         self.stopped = False
         self._failure: BaseException | None = None
@@ -156,9 +158,14 @@ class Sweeper:
 
     async def _claim(self, limit: int) -> Claimed:
         """Adopt up to `limit` due sagas within the quotas and the memory budget."""
-        directory, memory, queued_count = self._context.directory, self._context.memory, self._queued_large_count
-        room = self._quotas.room(is_served=lambda name: len(directory.serving(name)) == 1)
-        quota = self._context.holds.restrict(self._supervisor.probation.restrict(room.room))
+        context, memory, queued_count = self._context, self._context.memory, self._queued_large_count
+        quotas, holds = context.quotas, context.holds
+        # A hold is no outage, and a call that had no target gets one once a single participant serves its service.
+        quotas.forget_silence(lambda name: bool(holds.covering("", name)) or len(context.directory.serving(name)) == 1)
+        room = {key: 0 if holds.covering("", key.participant) else free for key, free in quotas.begin_claim().items()}
+        left = {key.queue: free for key, free in room.items()}
+        quota = ClaimQuota(each=max(1, context.settings.max_running_sagas // 2), each_line=LEAST_REFILL, left=left)
+        quota = holds.restrict(self._supervisor.probation.restrict(quota))
         claimed = await self._context.ledger.claim(
             now=self._context.clock.now(),
             limit=limit,
@@ -168,22 +175,20 @@ class Sweeper:
         may_be_missed = queued_count != self._queued_large_count or (claimed.has_more and memory.large_backlogged)
         memory.large_backlogged = claimed.skipped_large or may_be_missed
         memory.oversized_backlogged = claimed.skipped_oversized
-        taken: Counter[WaitReason] = Counter()
         for stored in claimed:
-            names = await self._adopt(stored)
-            if queue := stored.waits_for or (quota_queue(names[0]) if len(names) == 1 else None):
-                taken[queue] += 1
-        self._quotas.claimed(room, taken, complete=not claimed.has_more)
+            await self._adopt(stored)
+        queues = (stored.waits_for for stored in claimed)
+        taken = Counter(QuotaKey.of_queue(queue) for queue in queues if queue and queue.kind is WaitKind.LINE)
+        quotas.backlogs.end_claim(room, taken, is_complete=not claimed.has_more)
         if memory.large_backlogged and memory.large.room_bytes > 0:  # memory was freed during the claim
             self.sweep_soon()
         return claimed
 
-    async def _adopt(self, stored: StoredSaga) -> tuple[str, ...]:
+    async def _adopt(self, stored: StoredSaga) -> None:
         try:
-            return await self._supervisor.adopt(stored)
+            await self._supervisor.adopt(stored)
         except UnreadableSagaError as error:
             await self._supervisor.quarantine(stored.saga.id, error)
-            return ()
 
     async def _pause(self) -> None:
         try:

@@ -104,7 +104,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             waits_for=new.waits_for,
             written_by=node,
         )
-        return Started(started=True, stored=stored)
+        return Started(started=True, stored=replace(stored, waits_for=new.waits_for))
 
     async def append(self, write: Write) -> int:
         node = await self._writing()
@@ -125,7 +125,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
         await self._reading()
         record = self.store.records.get(saga_id)
-        return None if record is None else self._readable(record.stored)
+        return None if record is None else self._readable(replace(record.stored, waits_for=record.waits_for))
 
     async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
         return await self.load(saga_id)
@@ -219,7 +219,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._reading()
         found = sorted(
             (
-                record.stored
+                replace(record.stored, waits_for=record.waits_for)
                 for record in self.store.records.values()
                 if (before is None or _position(record.stored) < before) and _matches(wanted, record)
             ),
@@ -386,7 +386,13 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
     sagas = [each.saga for each in stored]
     letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
     unheld = [record.stored for record in records if record.is_running and not record.waits(WaitKind.HOLD)]
-    due_times = [each.saga.due_time for each in unheld if each.owner is None and each.saga.due_time is not None]
+    lines = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.LINE)]
+    ready = [
+        each for each in records if each.is_running and not (each.waits(WaitKind.HOLD) or each.waits(WaitKind.LINE))
+    ]
+    due_times = [
+        time for each in ready if each.stored.owner is None and (time := each.stored.saga.due_time) is not None
+    ]
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
     return Measures(
         unfinished={state: sum(saga.state is state for saga in sagas) for state in SagaState if not state.ended},
@@ -397,11 +403,12 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
             (saga.failure.time for saga in compensating if saga.failure is not None), default=None
         ),
         oldest_stalled_time=min((each.saga.progress_time for each in unheld if _retries(each.saga)), default=None),
+        queued=Counter(lines),
     )
 
 
 def _retries(saga: Saga) -> bool:
-    calls = (intent for intent in saga.intents if intent.waiting or (intent.in_flight and intent.attempt > 1))
+    calls = (each for each in saga.intents if (each.waiting and each.attempt) or (each.in_flight and each.attempt > 1))
     return any(call.method and all(each.outcome is not Outcome.SUCCEEDED for each in call.attempts) for call in calls)
 
 
@@ -418,7 +425,7 @@ def _matches(wanted: SagaFilter, record: Record) -> bool:
         and _is_served(wanted, record)
         and wanted.created.holds(saga.created_time)
         and wanted.updated.holds(saga.updated_time)
-        and _is_stalled(wanted, saga)
+        and _is_stalled(wanted, record)
     )
 
 
@@ -430,8 +437,10 @@ def _is_served(wanted: SagaFilter, record: Record) -> bool:
     return by_definition or served.participant in record.participants
 
 
-def _is_stalled(wanted: SagaFilter, saga: Saga) -> bool:
+def _is_stalled(wanted: SagaFilter, record: Record) -> bool:
+    saga = record.stored.saga
     if wanted.stalled_since is None:
         return True
     unfinished = not saga.state.ended or saga.due_time is not None
-    return unfinished and saga.progress_time <= wanted.stalled_since
+    is_queued = record.waits(WaitKind.LINE) and saga.updated_time <= saga.progress_time
+    return unfinished and saga.progress_time <= wanted.stalled_since and not is_queued

@@ -47,6 +47,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
+from amends_coordinator.ledger.sql.schema import WAITS_FOR_KEY
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
 from amends_coordinator.ports.ledger.deployments import Deployment
@@ -160,6 +161,8 @@ def _failure(row: RowMapping) -> Failure | None:
 
 
 def _intent(row: RowMapping) -> Intent:
+    metadata = dict(_metadata(row["error_metadata"]))
+    waits_for = metadata.pop(WAITS_FOR_KEY, "")
     return Intent(
         step=StepName(row["step"]),
         direction=Direction(row["direction"]),
@@ -174,7 +177,9 @@ def _intent(row: RowMapping) -> Intent:
         refusals=row["refusals"],
         spent_us=row["spent_us"],
         spent_attempts=row["spent_attempts"],
-        error_metadata=_metadata(row["error_metadata"]),
+        error_metadata=tuple(metadata.items()),
+        # An older node that makes the call leaves the key in place.
+        waits_for=waits_for if row["next_attempt_time"] is not None else "",
         unsent_us=row["unsent_us"],
         request=row["request"],
         response=row["response"],

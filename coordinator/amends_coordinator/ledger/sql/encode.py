@@ -64,9 +64,9 @@ INTENT_KEY = ("saga_id", "step", "direction")
 INTENT_CHANGES = (
     "participant", "state", "attempt", "attempts", "attempts_left_out", "next_attempt_time", "unsettled", "refusals",
     "spent_us", "unsent_us", "request", "response", "last_error", "last_code", "key_forced", "resolution",
-    "resolved_by", "error_metadata", "spent_attempts", "updated_time",
+    "resolved_by", "error_metadata", "spent_attempts", "created_time", "updated_time",
 )  # fmt: skip
-INTENT_COLUMNS = (*INTENT_KEY, "position", "method", *INTENT_CHANGES[:-1], "created_time", INTENT_CHANGES[-1])
+INTENT_COLUMNS = (*INTENT_KEY, "position", "method", *INTENT_CHANGES)
 
 ANNOUNCED_COLUMNS = (
     *INTENT_KEY, "position", "method", "participant", "attempts", "request", "created_time", "updated_time",
@@ -290,7 +290,8 @@ def _add_intents(
 
 _non_response_fields = attrgetter(
     "participant", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals", "unsent_us", "request",
-    "last_error", "key_forced", "resolution", "resolved_by", "error_metadata", "spent_attempts",
+    "last_error", "key_forced", "resolution", "resolved_by", "error_metadata", "spent_attempts", "waits_for",
+    "created_time",
 )  # fmt: skip
 _outcome_fields = attrgetter(
     "state", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals", "spent_us", "unsent_us",
@@ -332,6 +333,7 @@ def _settled(saga_id: SagaId, intent: Intent, instant: EncodeInstant) -> Row:
 
 
 def _intent(saga_id: SagaId, position: int, intent: Intent, instant: EncodeInstant) -> Row:
+    metadata = dict(intent.error_metadata) | ({schema.WAITS_FOR_KEY: intent.waits_for} if intent.waits_for else {})
     return (
         saga_id,
         intent.step,
@@ -355,7 +357,7 @@ def _intent(saga_id: SagaId, position: int, intent: Intent, instant: EncodeInsta
         intent.key_forced,
         None if intent.resolution is None else str(intent.resolution),
         clean(intent.resolved_by) if intent.resolved_by else None,
-        _to_json(dict(intent.error_metadata)) if intent.error_metadata else "",
+        _to_json(metadata) if metadata else "",
         intent.spent_attempts,
         instant(intent.created_time),
         instant(intent.updated_time),

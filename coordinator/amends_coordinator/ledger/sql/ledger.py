@@ -300,7 +300,7 @@ class SqlLedger:
             return Started(started=verdict is Verdict.WRITTEN_EARLIER, stored=await self._reload(saga.id))
         if len(saga.input) > INLINE_BYTES:
             self._live.add(saga)
-        return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner))
+        return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner, waits_for=new.waits_for))
 
     async def append(self, write: Write) -> int:
         saga, version = write.saga, write.seen_version + 1

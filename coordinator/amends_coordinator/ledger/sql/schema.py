@@ -363,6 +363,9 @@ intent = Table(
     comment="One row per call that may be made: written before it leaves, and what is known of it since.",
 )
 
+WAITS_FOR_KEY = "\nwaits_for"
+"""The entry of `intent.error_metadata` that holds `Intent.waits_for`. A participant's keys have no newline."""
+
 dead_letter = Table(
     "dead_letter",
     metadata,

@@ -52,7 +52,8 @@ class ServedBy:
 class SagaFilter:
     """Matches the sagas that satisfy every field that is set.
 
-    `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress.
+    `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress,
+    unless they have only waited for a slot since.
     """
 
     states: frozenset[SagaState] = frozenset()

@@ -12,7 +12,7 @@ from msgspec import Struct
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
-from amends_coordinator.core.model.states import DeadLetterReason, Direction, SagaState
+from amends_coordinator.core.model.states import PENDING, DeadLetterReason, Direction, SagaState
 from amends_coordinator.ports.ledger.waiting import WaitReason
 
 if TYPE_CHECKING:
@@ -172,18 +172,21 @@ class Write(Struct, frozen=True, kw_only=True):
         """The participants to record for list filters, because a client-driven saga's definition names none."""
         if self.saga.client is None:
             return []
-        return sorted({intent.participant for intent in self.intents if intent.in_flight and intent.participant})
+        return sorted({intent.participant for intent in self.intents if intent.state is PENDING and intent.participant})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimQuota:
-    """How many more sagas may be loaded per queue (`Write.waits_for`): `each`, unless `left` has an entry.
+    """How many more sagas may be loaded per queue (`Write.waits_for`): its entry in `left`, or else `each`.
+
+    A line's queue has `each_line` in place of `each`.
 
     Small and large sagas (see `sizes`) are taken until their total size reaches `small_bytes` and `large_bytes`.
     A saga above `largest_bytes` is skipped.
     """
 
     each: int
+    each_line: int = sys.maxsize
     left: Mapping[WaitReason, int] = field(default_factory=lambda: MappingProxyType({}))
     small_bytes: int = sys.maxsize
     large_bytes: int = sys.maxsize
@@ -271,10 +274,11 @@ class Measures:
     Attributes:
         unfinished: The number of sagas in each non-final state, including zeros.
         oldest_open_time: When the oldest open dead letter was opened.
-        oldest_due_time: The earliest due time of an overdue saga without an owner.
+        oldest_due_time: The earliest due time of an overdue saga that has no owner and waits for no slot or hold.
         oldest_compensating_time: When the longest-running rollback began.
         oldest_stalled_time: The earliest `progress_time` of a saga with a call that is being retried. Polls and held
             sagas do not count.
+        queued: The number of sagas in the queue of each line.
     """
 
     unfinished: Mapping[SagaState, int]
@@ -283,6 +287,7 @@ class Measures:
     oldest_due_time: Instant | None
     oldest_compensating_time: Instant | None
     oldest_stalled_time: Instant | None
+    queued: Mapping[WaitReason, int] = field(default_factory=lambda: MappingProxyType({}))
 
 
 UNLIMITED_QUOTA = ClaimQuota(each=1_000_000_000)

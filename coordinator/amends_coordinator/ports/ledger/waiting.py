@@ -8,20 +8,29 @@ from typing import NamedTuple
 ON_HOLD = "on hold"
 """Starts the stored form of a hold's queue. No participant can have such a name."""
 
+IN_LINE = "a slot for "
+"""Starts the stored form of a line's queue. The method's name follows."""
+
 
 class WaitKind(Enum):
     """What limits a queue."""
 
-    QUOTA = "a participant's quota; see `engine.execution.quotas`"
+    LINE = "the head of a line of calls that wait for slots; see `engine.execution.lines`"
+    QUOTA = "a participant's quota. Only older releases store such a queue"
     HOLD = "an operator's hold; see `engine.execution.holds`"
     CRASH = "the probation of sagas whose nodes crashed; see `engine.execution.probation`"
 
 
 class WaitReason(NamedTuple):
-    """Identifies a queue. `name` is what the `waits_for` column holds; for a quota, it is the quota's name."""
+    """Identifies a queue. `name` is what the `waits_for` column holds."""
 
     kind: WaitKind
     name: str
+
+    @property
+    def method(self) -> str:
+        """The method of a line's queue."""
+        return self.name.removeprefix(IN_LINE).partition(" ")[0]
 
 
 SUSPECTED = WaitReason(WaitKind.CRASH, "(crash suspect)")
@@ -29,11 +38,6 @@ ISOLATED = WaitReason(WaitKind.CRASH, "(crash suspect, isolated)")
 CRASH_LOOP = WaitReason(WaitKind.CRASH, "(crash loop)")
 CRASH_QUEUES = {6: CRASH_LOOP, 4: ISOLATED, 3: SUSPECTED}
 """The queue of a released saga by its minimum crash count, highest first."""
-
-
-def quota_queue(name: str) -> WaitReason:
-    """Return the queue of the sagas that need a slot of this quota."""
-    return WaitReason(WaitKind.QUOTA, name)
 
 
 def to_column(reason: WaitReason | None) -> str:
@@ -47,4 +51,6 @@ def from_column(name: str) -> WaitReason | None:
         return None
     if any(name == queue.name for queue in CRASH_QUEUES.values()):
         return WaitReason(WaitKind.CRASH, name)
+    if name.startswith(IN_LINE):
+        return WaitReason(WaitKind.LINE, name)
     return WaitReason(WaitKind.HOLD if name.startswith(ON_HOLD) else WaitKind.QUOTA, name)

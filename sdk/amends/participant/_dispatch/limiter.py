@@ -1,7 +1,7 @@
 """Starts a handler only when a thread is free and its declared `concurrency` and `rate` allow it.
 
 A call's deadline runs while it waits here, so a step waits only briefly. It is then turned away with the name of the
-full limit. The coordinator queues it, and later sends the same attempt with a whole timeout. The process enforces its
+full limit. The coordinator takes the attempt back, queues the call, and later sends it again. The process enforces its
 own limits, so they hold with several coordinators, behind a load balancer, and while a handler outlives its deadline.
 
 A handler that waits for a saga stops counting against the threads, because that saga's steps may need them.
@@ -43,11 +43,14 @@ MAX_SAGA_WAITS = 1_000
 
 
 class LimitReachedError(Exception):
-    """The handler cannot start now. A rate allows the next call after `delay_s`, which is 0 for other limits."""
+    """The handler cannot start now. A rate allows the next call after `delay_s`, which is 0 for other limits.
 
-    def __init__(self, name: str, delay_s: float) -> None:
+    `rate` is set if a declared rate is the cause. It is in calls per second.
+    """
+
+    def __init__(self, name: str, delay_s: float, rate: float | None) -> None:
         super().__init__(name)
-        self.name, self.delay_s = name, delay_s
+        self.name, self.delay_s, self.rate = name, delay_s, rate
 
 
 @dataclass(eq=False, slots=True)
@@ -100,9 +103,13 @@ class Limiter:
         if loop is not None and (self._queues or self._take(permit) is not None):
             remaining_s = None if step is None else step.time_remaining()
             wait_s = None if remaining_s is None else min(MAX_WAIT_S, remaining_s * MAX_WAIT_FRACTION)
-            await self._wait(permit, (is_action, method.name), wait_s)
+            key = (is_action, method.name)
+            if wait_s is not None:
+                _refuse_late_start(permit, len(self._queues.get(key, ())), wait_s)
+            await self._wait(permit, key, wait_s)
         if not permit.is_held and (reached := self._take(permit)) is not None:
-            raise LimitReachedError(reached.limit.name, max(0.0, reached.next_start_s - _now_s(permit)))
+            rate = None if reached.is_full or reached.limit.rate == math.inf else reached.limit.rate / RATE_MARGIN
+            raise LimitReachedError(reached.limit.name, max(0.0, reached.next_start_s - _now_s(permit)), rate)
         return permit
 
     def release(self, permit: Permit) -> None:
@@ -187,6 +194,14 @@ class Limiter:
 
 def _now_s(permit: Permit) -> float:
     return time.monotonic() if permit.loop is None else permit.loop.time()  # a rehearsal's loop has virtual time
+
+
+def _refuse_late_start(permit: Permit, ahead_count: int, wait_s: float) -> None:
+    """Turn a call away at once if a rate cannot start it in time. While it waits here, a crash leaves it in doubt."""
+    for usage in permit.declared:
+        rate = usage.limit.rate / RATE_MARGIN
+        if (delay_s := usage.next_start_s - _now_s(permit) + ahead_count / rate) > wait_s:
+            raise LimitReachedError(usage.limit.name, delay_s, rate)
 
 
 def _refuse_endless_wait(permit: Permit, methods: Iterable[str]) -> None:

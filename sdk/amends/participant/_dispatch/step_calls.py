@@ -133,7 +133,7 @@ class StepCalls:
         except TryLater as later:
             return wire.try_later(later)
         except LimitReachedError as reached:
-            return wire.full(reached.name, reached.delay_s, participant=self.participant)
+            return wire.full(reached.name, reached.delay_s, reached.rate, participant=self.participant)
         except MalformedStepError as error:
             log.warning("a call of %s was refused: %s", call.method.name, error)
             return wire.status(grpc.StatusCode.UNIMPLEMENTED, str(error))

@@ -12,6 +12,7 @@ from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.participants import NO_SLOT
 from amends_coordinator.rehearsal import RehearsedIds
 from tests.support.engine.rig import Directory, Telemetry
 from tests.verification.model.simulation.scheduler import Process
@@ -97,8 +98,11 @@ class Node(Process):
             reply.result() if reply.done() else AttemptResult(outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED")
         )
 
-    def withdraw(self, key):
-        """No call waits for a slot here."""
+    def reserve(self, line, waited_s):
+        return NO_SLOT
+
+    def attach(self, demand):
+        pass
 
     def exit(self):
         """End the process at once, as SIGKILL does."""

@@ -14,6 +14,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ports.ledger.waiting import IN_LINE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -79,7 +80,7 @@ INDEXES: dict[str, Index] = {
 
 _READ_BY_CONDITIONS = (
     "state", "definition_name", "definition_version", "attention_required", "unproven", "compensations_owed",
-    "updated_time", "progress_time", "due_time",
+    "updated_time", "progress_time", "due_time", "waits_for",
 )  # fmt: skip
 
 
@@ -158,8 +159,15 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "unproven": lambda row: row.unproven,
     "owed": lambda row: row.compensations_owed > 0,
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
-    "stalled": lambda row: and_(row.progress_time <= _instant("of_stalled_since"), _is_unfinished(row)),
+    "stalled": lambda row: and_(
+        row.progress_time <= _instant("of_stalled_since"), _is_unfinished(row), ~_is_queued(row)
+    ),
 }
+
+
+def _is_queued(row: Columns) -> ColumnElement[bool]:
+    """Whether the saga has done nothing but wait in a line since its last progress. A retry has written since."""
+    return and_(row.waits_for.startswith(IN_LINE), row.updated_time <= row.progress_time)
 
 
 def _is_unfinished(row: Columns) -> ColumnElement[bool]:

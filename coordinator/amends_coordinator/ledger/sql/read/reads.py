@@ -46,7 +46,7 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
-from amends_coordinator.ports.ledger.waiting import ON_HOLD
+from amends_coordinator.ports.ledger.waiting import IN_LINE, ON_HOLD, WaitKind, WaitReason
 from amends_coordinator.sizes import LISTED_LETTER_BYTES
 
 if TYPE_CHECKING:
@@ -545,7 +545,17 @@ def measure(connection: Connection, now: Instant) -> Measures:
         oldest_due_time=_oldest_due_time(connection, now),
         oldest_compensating_time=connection.execute(compensating).scalar(),
         oldest_stalled_time=_oldest_stalled_time(connection),
+        queued=_queued(connection, now),
     )
+
+
+def _queued(connection: Connection, now: Instant) -> dict[WaitReason, int]:
+    """Count the sagas of each line's queue. They are all due, so their index has everything that the query needs."""
+    saga = schema.saga
+    due = (text(schema.ACTIVE), saga.c.goes_first.in_([true(), false()]), saga.c.due_time <= now)
+    counts = select(saga.c.waits_for, func.count()).where(*due, saga.c.waits_for.startswith(IN_LINE))
+    rows = connection.execute(counts.group_by(saga.c.waits_for))
+    return {WaitReason(WaitKind.LINE, name): count for name, count in rows}
 
 
 def _oldest_stalled_time(connection: Connection) -> Instant | None:
@@ -557,7 +567,7 @@ def _oldest_stalled_time(connection: Connection) -> Instant | None:
     retried = (
         select(intent.c.position)
         .where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, intent.c.method != "")
-        .where((intent.c.attempt > 1) | intent.c.next_attempt_time.is_not(None))
+        .where((intent.c.attempt > 1) | ((intent.c.attempt == 1) & intent.c.next_attempt_time.is_not(None)))
         .where(~intent.c.attempts.contains(f'"{Outcome.SUCCEEDED.value}"'))
         .limit(1)
         .scalar_subquery()
@@ -576,7 +586,8 @@ def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
         connection.execute(
             select(saga.c.due_time)
             .where(text(schema.ACTIVE), saga.c.goes_first == first, saga.c.due_time <= now, IS_UNOWNED)
-            .where(~saga.c.waits_for.startswith(ON_HOLD), schema.PAUSED_TIME.is_(None))
+            .where(~saga.c.waits_for.startswith(ON_HOLD), ~saga.c.waits_for.startswith(IN_LINE))
+            .where(schema.PAUSED_TIME.is_(None))
             .order_by(saga.c.due_time)
             .limit(1)
         ).scalar()

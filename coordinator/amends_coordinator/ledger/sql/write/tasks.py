@@ -109,7 +109,7 @@ def _end_crash_loop(connection: Connection, saga_id: SagaId, now: Instant) -> De
 def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[Any, Any, Any, bool]:
     """Build the query for due sagas. It is cached, because building it takes longer than running it.
 
-    The query skips sagas that wait for a participant with a full quota, unless their timeout rolls them back.
+    The query skips sagas in a queue that has no room, unless their timeout rolls them back.
     """
     saga, now = schema.saga, bindparam("now", type_=schema.saga.c.due_time.type)
     timed_out = and_(

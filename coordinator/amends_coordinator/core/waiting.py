@@ -1,0 +1,42 @@
+"""Keeps a call that waits for a slot from having an attempt (S13).
+
+A *queued* call is stored as a retry that is due: it is `PENDING`, and its `next_attempt_time` has passed. Any node that
+loads the saga can therefore make the call, and a crash leaves no doubt about it. While `EventContext.queued` lists the
+call, it gets no attempt and no wake-up.
+
+The core announces every call that is ready. If the engine has no slot for one, the attempt is taken back before the
+decision is written. An attempt that its participant turns away is taken back too, because it did not run.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.saga import Intent, Saga
+
+
+def take_back(draft: Draft, call: Intent, place: Instant) -> Intent:
+    """Remove the attempt in flight, which did not run. The call is due again from `place` on."""
+    if call.attempt == 1:
+        draft.mark_progress()  # lists tell a first attempt that waits from a retry by this
+    return draft.put(
+        call,
+        attempt=call.attempt - 1,
+        attempts=call.attempts[:-1],
+        next_attempt_time=min(place, draft.at.now),
+        waits_for=draft.at.queued.get(call.key, ""),
+    )
+
+
+def place_in_line(before: Saga, call: Intent, now: Instant) -> Instant:
+    """Return the time that orders an announced call among the waiting ones. `before` is the saga before the decision.
+
+    A queued call keeps its place. A call that has had a turn, and a saga's first call, rank by the saga's age.
+    """
+    stored = before.intent(*call.key)
+    if stored is not None and stored.waits_for and stored.next_attempt_time is not None:
+        return stored.next_attempt_time
+    return now if call.attempt == 1 and before.begun else before.created_time

@@ -1,0 +1,83 @@
+"""Names the quota that each call counts against. Calls that must not delay each other get different keys."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends_coordinator.core.model.saga import IndexedIntents
+from amends_coordinator.core.model.states import FastStrEnum
+from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
+from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind, WaitReason
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from amends_coordinator.core.model.saga import Intent, IntentKey, Saga
+    from amends_coordinator.ports.participants import Directory
+
+_LARGE, _UNTIL_SILENT = " (large)", " (until silent)"
+
+
+class Reach(FastStrEnum):
+    """Whether a participant can receive a call. One that it cannot gets no reply, and would make it look silent."""
+
+    NOT_SERVING = " (not serving)"
+    OTHER_CODE = " (other code)"
+    SERVED = ""
+
+
+class QuotaKey(NamedTuple):
+    """Identifies a participant's quota or, with a `method`, the head of one of its lines.
+
+    Attributes:
+        participant: Its name, or the service's if no participant was chosen.
+        is_large: Large sagas count apart, so they never delay small ones.
+        until_silent: The sagas can move on without an answer. They must not queue behind sagas that wait for ever.
+    """
+
+    participant: str
+    reach: Reach
+    is_large: bool
+    method: str = ""
+    until_silent: bool = False
+
+    @property
+    def queue(self) -> WaitReason:
+        """The queue in the ledger that holds the rest of this line."""
+        notes = f"{self.reach.value}{_LARGE * self.is_large}{_UNTIL_SILENT * self.until_silent}"
+        return WaitReason(WaitKind.LINE, f"{IN_LINE}{self.method} at {self.participant}{notes}")
+
+    @staticmethod
+    def of_queue(queue: WaitReason) -> QuotaKey:
+        """Invert `queue`."""
+        target = queue.name.partition(" at ")[2]
+        reach = next(each for each in Reach if each.value in target)
+        return QuotaKey(target.partition(" ")[0], reach, _LARGE in target, queue.method, _UNTIL_SILENT in target)
+
+
+_key = lru_cache(maxsize=1_024)(QuotaKey)  # every write needs one
+
+
+def call_key(call: Intent, directory: Directory, is_large: bool, /) -> QuotaKey:
+    """Return the key of a pending call's participant."""
+    participant, service = call.participant, call.method.partition("/")[0]
+    if participant and not directory.may_serve(participant, service):
+        return _key(participant, Reach.NOT_SERVING, is_large)
+    ended = call.attempts[:-1] if call.next_attempt_time is None else call.attempts
+    reach = Reach.OTHER_CODE if ended and ended[-1].reason.startswith(CODE_MISMATCH) else Reach.SERVED
+    return _key(participant or service, reach, is_large)
+
+
+def pending_keys(
+    saga: Saga, directory: Directory, is_large: bool, queued: Collection[IntentKey] = (), /
+) -> tuple[QuotaKey, ...]:
+    """Return the keys of a saga's pending calls that are not queued. One call stands for all on its route."""
+    intents = IndexedIntents.of(saga.intents)
+    pending = {key: route for key, route in intents.pending.items() if key not in queued} if queued else intents.pending
+    keys: tuple[QuotaKey, ...] = ()
+    for each in pending if len(pending) < 2 else dict(zip(pending.values(), pending, strict=True)).values():
+        call = intents.by_key[each]
+        if call.method and (key := call_key(call, directory, is_large)) not in keys:
+            keys += (key,)
+    return keys
