@@ -179,7 +179,7 @@ chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, the
 	@$(RUN)/python -m tests.verification.chaos $(ARGS)
 
 .PHONY: soak
-soak: $(VENV)/.ready ## Run bursts of sagas on default settings, and count repeated work (minutes; or ARGS=--short)
+soak: $(VENV)/.ready ## Run bursts of sagas on default settings, and count repeated work (minutes; ARGS=--short, or --backlog for a long queue)
 	@$(RUN)/python -m tests.verification.soak $(ARGS)
 
 .PHONY: fault-matrix

@@ -16,6 +16,7 @@ import psutil
 
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.support.scenarios.processes import Process
+from tests.verification.soak import backlog
 from tests.verification.soak.application import API_RATE
 from tests.verification.soak.audit import audit
 
@@ -96,7 +97,10 @@ async def main(*, short: bool) -> int:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="make soak", description=__doc__)
-    parser.add_argument("--short", action="store_true", help="run small bursts in both modes at once, for a minute")
+    parser.add_argument("--short", action="store_true", help="run a small form, for up to a minute")
+    parser.add_argument("--backlog", action="store_true", help="queue sagas behind a rate, and kill the coordinator")
+    options = parser.parse_args()
     for variable in [name for name in os.environ if name.startswith(("AMENDS_", "OTEL_"))]:
         del os.environ[variable]
-    sys.exit(asyncio.run(main(short=parser.parse_args().short)))
+    run = backlog.main(DATA / "backlog", short=options.short) if options.backlog else main(short=options.short)
+    sys.exit(asyncio.run(run))

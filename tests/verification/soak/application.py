@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import closing
 from dataclasses import dataclass
+from datetime import timedelta
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
@@ -84,8 +85,20 @@ for kind, sale in SALES.items():
     sale.step("hold", HOLDS[kind](sale.input))
     sale.pivot("pay", pay(sale.input))
 
+post = Service("soak.Post", barrier=False)
+
+
+@post.step(rate=API_RATE)
+def send_mail(order: Order) -> None:
+    count("mail", order)
+
+
+MAIL = Saga("mail", input=Order, timeout=timedelta(days=1))
+MAIL.pivot("send", send_mail(MAIL.input), at_most_once=True)
+
 if __name__ == "__main__":
     logging.basicConfig()
     server = ParticipantServer("theatre", coordinator=sys.argv[1])
     server.add(theatre)
+    server.add(post)
     asyncio.run(server.serve())

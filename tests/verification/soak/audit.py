@@ -1,7 +1,8 @@
-"""Compares the clients' outcomes with the handlers' own counts and the logs."""
+"""Compares the sagas' outcomes with the handlers' own counts and the logs."""
 
 import re
 from collections import Counter
+from typing import NamedTuple
 
 EXPECTED = {
     "good": ("Committed", {"hold", "pay"}),
@@ -24,3 +25,41 @@ def audit(outcomes: dict[str, tuple[str, str]], runs: str, log: str) -> tuple[Co
         if (outcome, ran) != EXPECTED[card]:
             wrong.append(f"{name} with a {card} card ran {sorted(ran)} and ended as {outcome}")
     return figures, wrong
+
+
+class Mail(NamedTuple):
+    """A backlog saga's row in the ledger."""
+
+    state: str
+    parked: bool
+    write_count: int
+
+
+def sent_mails(runs: str) -> Counter[str]:
+    """Return how often the handler received each mail."""
+    return Counter(line.removesuffix(" mail") for line in runs.splitlines() if line.endswith(" mail"))
+
+
+def idle_writes(before: dict[str, Mail], after: dict[str, Mail], sent: Counter[str]) -> int:
+    """Return the writes between two readings of the ledger, for the mails that are still unsent."""
+    return sum(after[name].write_count - mail.write_count for name, mail in before.items() if not sent[name])
+
+
+def audit_backlog(
+    names: list[str], mails: dict[str, Mail], sent: Counter[str], sent_before_restart: Counter[str]
+) -> tuple[int, list[str]]:
+    """Return the number of parked mails that no handler received, and a line for each wrong result.
+
+    `mails` is the ledger after a clean stop, so no call is in flight. Only the kill can have lost a reply.
+    """
+    doubted, wrong = 0, []
+    for name in names:
+        mail = mails.get(name, Mail("missing", parked=False, write_count=0))
+        if mail.parked:
+            doubted += not sent[name]
+            is_right = mail.state == "RUNNING" and sent[name] == sent_before_restart[name]
+        else:
+            is_right = mail.state == ("COMMITTED" if sent[name] else "RUNNING")
+        if not is_right or sent[name] > 1:
+            wrong.append(f"{name} is {'parked' if mail.parked else mail.state} with sent={sent[name]}")
+    return doubted, wrong
