@@ -14,7 +14,7 @@ from scenario.v1.scenario_pb2 import DoResponse, FindResponse, UndoResponse
 from tests.support.api.samples import SERVICE
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Mapping
+    from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 
 GOOD = {
     "Do": DoResponse(effect_id="e-1", name="a").SerializeToString(),
@@ -116,9 +116,15 @@ async def raw_steps(plan: Mapping[str, list[Reply]] | None = None, *, port: int 
 
 
 @asynccontextmanager
-async def served(steps: RawSteps, *, port: int = 0) -> AsyncGenerator[None]:
+async def served(
+    steps: RawSteps,
+    *,
+    port: int = 0,
+    options: Sequence[tuple[str, int]] = (),
+    other_services: Sequence[grpc.GenericRpcHandler] = (),
+) -> AsyncGenerator[None]:
     """Serve a raw participant at `steps.address`."""
-    server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
+    server = grpc.aio.server(handlers=other_services, options=(("grpc.so_reuseport", 0), *options))
     handlers: dict[str, Any] = {
         method: grpc.unary_unary_rpc_method_handler(steps.handler(method)) for method in sorted(GOOD)
     }
