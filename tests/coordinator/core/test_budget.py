@@ -7,6 +7,7 @@ import dataclasses
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 from msgspec.structs import replace
 
 from amends_coordinator.core.budget import backoff_us, charge, stalled
@@ -144,12 +145,11 @@ def test_try_later_after_a_long_outage_gets_a_whole_budget():
     assert (outage.spent, charged.spent, charged.spent_us) == (False, False, charged.delay_us)
 
 
-def test_time_in_a_queue_costs_no_budget() -> None:
+def test_wait_for_a_slot_costs_no_budget_and_is_an_outage_only_while_the_participant_is_silent() -> None:
     """S12."""
-    queued = charge(an_intent(), ACTION_RETRY, dataclasses.replace(UNKNOWN, queued_us=50 * SECOND), at(51))
-    assert queued == charge(an_intent(), ACTION_RETRY, UNKNOWN, at(1))
-
-
-def test_time_in_a_queue_replaces_the_backoff() -> None:
-    answer = dataclasses.replace(NOT_SENT, queued_us=60 * SECOND)
-    assert charge(an_intent(attempt=9), ACTION_RETRY, answer, at(60)).delay_us == ACTION_RETRY.initial_delay_us
+    waited = structs.replace(at(1), queued_us=50 * SECOND, silent_us=3 * SECOND)
+    charged, plain = (
+        charge(an_intent(), ACTION_RETRY, UNKNOWN, waited),
+        charge(an_intent(), ACTION_RETRY, UNKNOWN, at(1)),
+    )
+    assert (charged.spent_us, charged.unsent_us) == (plain.spent_us, 3 * SECOND)

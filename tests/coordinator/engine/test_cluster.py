@@ -9,7 +9,6 @@ from functools import wraps
 import pytest
 
 from amends.testing import run
-from amends_coordinator.calls.capacity import Line
 from amends_coordinator.calls.shared_capacity import SharedCapacity, divide
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
 from amends_coordinator.engine.cluster.clock import LedgerClock
@@ -251,6 +250,17 @@ async def test_unexpected_heartbeat_error_stops_the_engine(cluster):
         await node.running
 
 
+class WaitingCalls:
+    def __init__(self):
+        self.waiting, self.served = 0, asyncio.Event()
+
+    def serve(self, participant):
+        self.served.set()
+
+    def count(self, participant):
+        return self.waiting
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("capacity", [1, 2, 7])
 @in_cluster
@@ -262,13 +272,16 @@ async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):
         await ledger.open(name, plans=None)
         ledger.delay_s = lambda: jitter.random() / 5
         nodes.append(SharedCapacity(ledger, node=name, clock=clock(), holds_lease=lambda: True))
+        nodes[-1].demand = WaitingCalls()
         cluster.callback(asyncio.create_task(nodes[-1].run()).cancel)
 
     async def call(node):
-        def find():
-            return node.acquire(instance) if node.has_room(instance) else None
-
-        assert await node.wait("p", find, key="", line=Line(True, "m"), timeout_s=600)
+        node.demand.waiting += 1
+        while not node.has_room(instance):
+            await node.demand.served.wait()
+            node.demand.served.clear()
+        node.demand.waiting -= 1
+        node.acquire(instance)
         loads.append((node, sum(each.in_flight(instance) for each in nodes)))
         await asyncio.sleep(jitter.random())
         node.release(instance)

@@ -9,8 +9,9 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
+from amends_coordinator.ports.participants import Full
 from tests.coordinator.engine.test_cluster import ACTOR, clock, in_cluster, start, takes
-from tests.support.engine.rig import NOT_SENT, stored
+from tests.support.engine.rig import stored
 from tests.support.scenarios.sagas import steps
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
@@ -108,15 +109,9 @@ async def test_hold_covers_a_stopped_participant(cluster):
 
 
 @in_cluster
-async def test_hold_withdraws_a_call_that_waits_for_a_slot(cluster, monkeypatch):
-    withdrawn = asyncio.Event()
-
-    async def queued(request):
-        await withdrawn.wait()
-        return NOT_SENT
-
-    node = await cluster.add(queued)
-    monkeypatch.setattr(type(node.participants), "withdraw", lambda *_: withdrawn.set())
+async def test_hold_ends_the_wait_for_a_slot(cluster):
+    node = await cluster.add()
+    node.participants.full = lambda _: Full("room")
     await start(node)
     await asyncio.sleep(1)
     await node.engine.commands.place_hold(PARTICIPANT, ACTOR)

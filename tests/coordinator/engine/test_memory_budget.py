@@ -218,7 +218,7 @@ async def test_slow_participants_leave_memory_to_the_others(cluster, size, count
     assert cluster.saga("aborted").state is SagaState.COMPENSATED
     await asyncio.sleep(120)
     assert states(cluster)[SagaState.COMMITTED] == 2 + count * len(hogs)
-    assert not node.engine._quotas._quotas
+    assert not node.engine._context.quotas._quotas
 
 
 @pytest.mark.parametrize("is_hung", [False, True])

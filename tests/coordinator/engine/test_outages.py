@@ -12,8 +12,7 @@ from amends._definition.payloads import to_message
 from amends.testing import Rehearsal, run
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
-from amends_coordinator.engine.execution.quotas import PROBE_LIMIT
-from amends_coordinator.engine.execution.requests import QUEUE_LIMIT_US
+from amends_coordinator.engine.execution.silence import PROBE_LIMIT
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.coordinator.engine.test_cluster import ACTOR, clock, in_cluster
@@ -139,7 +138,7 @@ def best_effort(place):
 async def test_best_effort_step_costs_about_one_budget(cluster, place, outage):
     node = await cluster.add(World(outage), max_running_sagas=MANY)
     ids = await start(node, best_effort(place), MANY, items=12)
-    await asyncio.sleep(LATEST_S + 1)
+    await asyncio.sleep(LATEST_S + (2 if place == "fan-out" else 1))  # an item starts before the first ones have failed
     state = SagaState.COMPENSATED if place == "on_compensated" else SagaState.COMMITTED
     assert {(saga.state, saga.due_time, saga.dead_letters) for saga in map(cluster.saga, ids)} == {(state, None, ())}
 
@@ -314,13 +313,3 @@ def test_refund_of_a_client_driven_saga_waits_about_one_budget():
             return refunds_s[0] - began_s
 
     assert BUDGET_S - 1 < run(main) < LATEST_S
-
-
-@in_cluster
-async def test_best_effort_call_queues_for_a_slot_only_while_its_budget_lasts(cluster):
-    node = await cluster.add(World("dead"))
-    await start(node, best_effort("before the pivot"))
-    await node.end("s0")
-    limits_us = [call.max_queue_wait_us for call in node.participants.calls]
-    assert (limits_us[0], limits_us[1], limits_us[-1]) == (QUEUE_LIMIT_US, BUDGET_S * 10**6, QUEUE_LIMIT_US)
-    assert limits_us[1] > limits_us[2] > limits_us[3]

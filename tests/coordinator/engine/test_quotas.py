@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -12,17 +13,19 @@ from amends import Saga
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
-from amends_coordinator.engine.execution import quotas
+from amends_coordinator.engine.execution import silence
+from amends_coordinator.engine.execution.backlogs import Backlogs
+from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
 from amends_coordinator.engine.execution.quotas import QuotaReservation, Quotas
+from amends_coordinator.engine.execution.silence import Silence
 from amends_coordinator.engine.memory.pools import MemoryBudget
+from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
-from amends_coordinator.ports.ledger.waiting import quota_queue
-from amends_coordinator.ports.participants import FULL
+from amends_coordinator.ports.ledger.waiting import from_column, to_column
 from amends_coordinator.system import SystemClock
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
-from tests.support.ledger.sagas import saga
 from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually
 
@@ -32,12 +35,11 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.unit
 
-ROOM, SHARE = 20, 10
+ROOM, SHARE, HEAD = 20, 10, 1
 MANY = 100
-SAGA = saga("order-1")
 OK = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK")
 TRY_LATER = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", message="full")
-WAITED = AttemptResult(outcome=Outcome.NOT_SENT, message="full", reason=FULL)
+TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
 
 
 @cache
@@ -92,11 +94,11 @@ async def test_hung_participant_uses_only_its_quota() -> None:
     async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as stage:
         for number in range(MANY):
             await start(stage, f"slow-{number}", "slow")
-        assert gate.inside <= stage.running_sagas == SHARE
+        assert gate.inside <= SHARE < stage.running_sagas == SHARE + HEAD
         for number in range(MANY):
             await start(stage, f"quick-{number}", "quick")
             assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
-        assert stage.running_sagas == SHARE
+        assert stage.running_sagas == SHARE + HEAD
         gate.open.set()
         await all_commit(stage, "slow")
         assert gate.most <= SHARE
@@ -112,16 +114,16 @@ async def test_saga_at_a_full_quota_unloads_without_spending_its_budget() -> Non
         await eventually(
             lambda: (
                 sum(call.step == "quick" for call in stage.participants.calls) == len(quick)
-                and stage.running_sagas == SHARE
+                and stage.running_sagas <= SHARE + HEAD
             ),
             what="sagas beyond the quota are unloaded",
         )
-        assert gate.inside == SHARE
+        assert gate.inside in (SHARE - 1, SHARE)
         await start(stage, "late", "quick")
         assert (await stage.end("late")).saga.state is SagaState.COMMITTED
         gate.open.set()
         await all_commit(stage, "slow")
-        assert gate.most == SHARE
+        assert gate.most <= SHARE
         assert sum(call.step == "slow" for call in stage.participants.calls) == MANY
 
 
@@ -137,7 +139,7 @@ async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
         passed_time = stage.engine.last_pass_time
         await eventually(lambda: stage.engine.last_pass_time != passed_time, what="the sweeper has looked again")
         begun = [saga_id for saga_id, record in ledger.store.records.items() if record.stored.saga.begun]
-        assert sum(saga_id.startswith("slow") for saga_id in begun) == SHARE
+        assert sum(saga_id.startswith("slow") for saga_id in begun) == SHARE + HEAD
         gate.open.set()
         await all_commit(stage, "slow")
 
@@ -155,26 +157,24 @@ async def test_recovery_respects_quotas() -> None:
         for number in range(SHARE):
             await start(stage, f"quick-{number}", "quick")
             assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
-        assert again.inside == stage.running_sagas == SHARE
+        assert (again.inside, stage.running_sagas) == (SHARE, SHARE + HEAD)
         again.open.set()
         for number in range(MANY):
             assert (await stage.end(f"slow-{number}")).saga.state is SagaState.COMMITTED
     assert again.most == SHARE
 
 
-async def test_saga_in_backoff_yields_its_slot() -> None:
+async def test_saga_in_backoff_yields_its_place() -> None:
     """L1, L2."""
-    tried: set[str] = set()
 
-    async def answer(request: CallRequest) -> AttemptResult:
-        tried.add(request.saga_id)
-        return LOST if len(tried) < MANY else await succeed(request)
+    async def answer(_: CallRequest) -> AttemptResult:
+        return replace(TRY_LATER, retry_delay_us=1_000_000)
 
     async with rig(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as stage:
         for number in range(MANY):
             await start(stage, f"s-{number}", "flaky")
-        for number in range(MANY):
-            assert (await stage.end(f"s-{number}")).saga.state is SagaState.COMMITTED
+        calls = stage.participants.calls
+        await eventually(lambda: len({call.saga_id for call in calls}) == MANY, what="each saga has had an attempt")
 
 
 async def test_abort_bypasses_a_full_quota() -> None:
@@ -194,7 +194,7 @@ async def test_abort_bypasses_a_full_quota() -> None:
 
 async def test_unreachable_participant_gets_only_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     """L2."""
-    monkeypatch.setattr(quotas, "PROBE_LIMIT", 2)
+    monkeypatch.setattr(silence, "PROBE_LIMIT", 2)
     answers = asyncio.Event()
     lost = 0
 
@@ -206,91 +206,88 @@ async def test_unreachable_participant_gets_only_probes(monkeypatch: pytest.Monk
         return NOT_SENT
 
     async with rig(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as stage:
+        stage.engine._context.directory.names["down"] = []  # a participant, not a service that someone serves
         for number in range(MANY):
             await start(stage, f"s-{number}", "down")
-        await eventually(lambda: lost > 5 * SHARE and stage.running_sagas <= 2, what="only a few try")
+        await eventually(lambda: lost > 5 * SHARE and stage.running_sagas <= 2 + 2 * HEAD + 2, what="only a few try")
         answers.set()
         for number in range(MANY):
             assert (await stage.end(f"s-{number}")).saga.state is SagaState.COMMITTED
 
 
-def nothing() -> None:
-    """Ignore the callback."""
+def new_quotas(max_running_sagas: int) -> Quotas:
+    return Quotas(EngineSettings(max_running_sagas=max_running_sagas), SystemClock(), MemoryBudget(1 << 30))
 
 
-def free(room: Quotas, name: str) -> int:
-    found = room.room(is_served=lambda _: False).room
-    return found.left.get(quota_queue(name), found.each)
+def key(participant: str, method: str = "") -> QuotaKey:
+    return QuotaKey(participant, Reach.SERVED, is_large=False, method=method)
 
 
-def test_consecutive_failures_throttle_and_each_reply_adds_a_slot() -> None:
-    """L2: refusals and slot waits are not failures."""
-    room = Quotas(100, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=nothing)
-    for answer in (LOST, NOT_SENT) * 5:
-        room.record_answer("bank", OK)
-        room.record_answer("bank", answer)
-    for _ in range(20):
-        room.record_answer("bank", WAITED)
-        room.record_answer("shop", TRY_LATER)
-    assert (free(room, "bank"), free(room, "shop")) == (100, 100)
-    for _ in range(9):
-        room.record_answer("bank", LOST)
-    assert (free(room, "bank"), free(room, "shop")) == (quotas.PROBE_LIMIT, 100)
-    room.record_answer("bank", OK)
-    assert free(room, "bank") == quotas.PROBE_LIMIT + 1
+def test_consecutive_failures_throttle_and_each_reply_adds_a_saga() -> None:
+    """L2: refusals and full limits are not failures."""
+    bank = Silence(0.0)
+    for answer in (*(OK, LOST, OK, NOT_SENT) * 5, *(TURNED_AWAY,) * 20, *(TRY_LATER,) * 20, *(LOST,) * 9):
+        bank.record(answer, 1.0, 100)
+    assert not bank.throttle
+    bank.record(NOT_SENT, 2.0, 100)
+    assert (bank.throttle, bank.since_s) == (silence.PROBE_LIMIT, 1.0)
+    bank.record(OK, 3.0, 100)
+    assert (bank.throttle, bank.since_s) == (silence.PROBE_LIMIT + 1, 3.0)
     for _ in range(100):
-        room.record_answer("bank", OK)
-    assert free(room, "bank") == 100
+        bank.record(OK, 4.0, 100)
+    assert not bank.throttle
 
 
 def test_throttle_ends_when_a_service_gains_a_participant() -> None:
     """L1."""
-    room = Quotas(100, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=nothing)
+    quotas, service = new_quotas(200), key("shop.v1.ShopService")
     for _ in range(20):
-        room.record_answer("shop.v1.ShopService", NOT_SENT)
-    assert free(room, "shop.v1.ShopService") == quotas.PROBE_LIMIT
-    found = room.room(is_served=lambda name: name == "shop.v1.ShopService").room
-    assert found.left.get(quota_queue("shop.v1.ShopService"), found.each) == 100
+        quotas.acquire(service, 0)
+        quotas.record_answer(service, NOT_SENT)
+    assert quotas.lack(service, 0) == "shop.v1.ShopService to answer again"
+    quotas.forget_silence(lambda name: name == "shop.v1.ShopService")
+    assert not quotas.lack(service, 0)
 
 
-def test_reservation_holds_one_slot_per_participant_until_released() -> None:
+def test_reservation_holds_one_place_per_participant_until_released() -> None:
     """L2."""
-    made: list[None] = []
-    room = Quotas(2, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=lambda: made.append(None))
-    first, second, third = QuotaReservation(room), QuotaReservation(room), QuotaReservation(room)
-    first.move(("bank", "shop"))
-    second.move(("bank",))
-    third.move(("bank", "shop"))
-    assert (first.denied, second.denied, third.denied) == ((), (), ("bank",))
-    assert (third.admits("shop"), third.admits("bank"), first.blocks_others) == (True, False, True)
-    assert (first.waits_for(SAGA, first.names), second.waits_for(SAGA, second.names)) == (None, quota_queue("bank"))
-    assert third.waits_for(SAGA, ("shop", "bank")) is None, "there is room in the shop"
-    second.move(("bank",))
-    assert not made
-    second.move(("shop",))
-    assert second.denied == ("shop",)
-    assert made, "somebody waits for the bank, and there is room"
-    assert third.admits("bank")
+    quotas, freed, bank, shop = new_quotas(4), [], key("bank"), key("shop")
+    quotas.on_room = lambda: freed.append(None)
+    first, second, third = QuotaReservation(quotas), QuotaReservation(quotas), QuotaReservation(quotas)
+    first.move((bank, shop))
+    second.move((bank,))
+    third.move((bank,))
+    assert (first.held, second.held, third.held, quotas.is_wanted(bank)) == ((bank, shop), (bank,), (), True)
+    second.move((bank,))
+    assert not freed
+    second.move(())
+    third.move((bank,))
+    assert (len(freed), third.held) == (1, (bank,))
     for each in (first, second, third):
-        each.release()
-        each.release()
-    assert free(room, "bank") == free(room, "shop") == 2
+        each.move(())
+    assert (quotas.saga_count, quotas.lack(bank, 0), quotas.lack(shop, 0)) == (0, "", "")
 
 
-def test_backlog_stays_set_for_a_saga_queued_during_a_claim() -> None:
+def test_backlog_stays_for_a_saga_queued_during_a_claim() -> None:
     """L1."""
-    room = Quotas(10, SystemClock(), MemoryBudget(1 << 30), on_slots_freed=nothing)
-    room.mark_backlog(("bank",))
-    looked = room.room(is_served=lambda _: False)
-    room.claimed(looked, {quota_queue("bank"): 10}, complete=True)
-    assert room.is_backlogged("bank"), "it took all that there was room for: there may be more"
-    room.claimed(looked, {quota_queue("bank"): 9}, complete=False)
-    assert room.is_backlogged("bank"), "it was cut short"
-    room.mark_backlog(("bank",))
-    room.claimed(looked, {}, complete=True)
-    assert room.is_backlogged("bank"), "one came since"
-    room.claimed(room.room(is_served=lambda _: False), {}, complete=True)
-    assert not room.is_backlogged("bank")
+    backlogs, line, other = Backlogs(SystemClock()), key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
+    backlogs.add(line, 5, 1)
+    for places, is_whole, arrival in (([5, 6], True, other), ([7], False, other), ([], True, line)):
+        backlogs.begin_claim()
+        backlogs.add(arrival, 9, 1)
+        backlogs.end_claim({line: 2}, {line: places}, is_whole=is_whole)
+    assert backlogs.first_place(line) == 7
+    backlogs.begin_claim()
+    backlogs.add(other, 9, 1)
+    backlogs.end_claim({line: 2}, {}, is_whole=True)
+    assert backlogs.first_place(line) is None
+
+
+@pytest.mark.parametrize("reach", Reach)
+@pytest.mark.parametrize(("is_large", "until_silent"), [(False, False), (True, False), (False, True), (True, True)])
+def test_line_is_found_again_from_its_queue(reach: Reach, is_large: bool, until_silent: bool) -> None:
+    line = QuotaKey("large", reach, is_large, "at.Mail/Send", until_silent)
+    assert QuotaKey.of_queue(from_column(to_column(line.queue))) == line
 
 
 @pytest.mark.parametrize("slow", [("a1", "a2"), ("a1", "a2", "a3")])

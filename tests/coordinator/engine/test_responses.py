@@ -12,6 +12,7 @@ from amends import Retry, Saga
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import IntentState, Outcome, SagaState
 from amends_coordinator.engine.memory import responses
+from amends_coordinator.ports.participants import Line
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.coordinator.engine.test_cluster import ACTOR, in_cluster
 from tests.coordinator.engine.test_memory_budget import LARGE, start, states
@@ -100,8 +101,9 @@ async def test_stopping_node_leaves_a_call_that_waits_for_memory_unsent(cluster)
     await start(node, one_step(at_most_once=True), ["late"])
     await asyncio.sleep(1)
     await node.engine._supervisor.stop(1)
-    await cluster.add(participant.answer)
-    assert [attempt.outcome for attempt in cluster.saga("late").intents[0].attempts] == [Outcome.NOT_SENT]
+    (call,) = cluster.saga("late").intents
+    assert (call.attempts, participant.calls["late"]) == ((), 0)
+    assert "AMENDS_MAX_RUNNING_BYTES" in call.waits_for
 
 
 @in_cluster
@@ -124,17 +126,15 @@ async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
     assert [intent.state for intent in cluster.saga("optional").intents] == [IntentState.FAILED]
 
 
-@in_cluster
-async def test_items_are_limited_until_their_method_has_responded(cluster):
-    limiter, route = responses.ResponseLimiter(1), responses.Route("p", "m")
+def test_items_are_limited_until_their_method_has_responded():
+    limiter, line = responses.ResponseLimiter(1), Line("p", "m", is_action=True)
     assert (limiter.limits("m", "each.0"), limiter.limits("m", "plain")) == (True, False)
-    reservations = [asyncio.create_task(limiter.acquire(route, str(number), 10)) for number in range(5 * LIMIT)]
-    await asyncio.sleep(1)
-    assert sum(reservation.done() for reservation in reservations) == 2 * LIMIT
-    reservations.pop().cancel()
+    for _ in range(2 * LIMIT):
+        assert limiter.has_room(line)
+        limiter.acquire(line)
+    assert not limiter.has_room(line)
     limiter.record("m", 10)
-    limiter.release(route)
-    assert all(await asyncio.gather(*reservations))
+    assert limiter.has_room(line)
     assert not limiter.limits("m", "each.0")
 
 

@@ -9,7 +9,8 @@ pytestmark = pytest.mark.unit
 
 STORED = {
     "": None,
-    "bank": waiting.quota_queue("bank"),
+    "bank": waiting.WaitReason(waiting.WaitKind.QUOTA, "bank"),
+    "a slot for m.Mail/Send at mail": waiting.WaitReason(waiting.WaitKind.LINE, "a slot for m.Mail/Send at mail"),
     "on hold (everything)": HoldKey(HoldScope.EVERYTHING).queue,
     "on hold (participant bank)": HoldKey(HoldScope.PARTICIPANT, "bank").queue,
     "(crash suspect)": waiting.SUSPECTED,

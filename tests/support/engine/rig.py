@@ -18,7 +18,7 @@ from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import NodeFencedError
-from amends_coordinator.ports.participants import NO_SLOT
+from amends_coordinator.ports.participants import Slot
 from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1.scenario_pb2 import DoResponse, UndoResponse
 from tests.support.scenarios.sagas import ScenarioSaga, steps
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow, Ledger, Started, StoredSaga
-    from amends_coordinator.ports.participants import CallRequest
+    from amends_coordinator.ports.participants import CallRequest, Demand, Full, Line
 
     Answering: TypeAlias = Callable[[CallRequest], Awaitable[AttemptResult]]
 
@@ -51,12 +51,28 @@ async def succeed(request: CallRequest) -> AttemptResult:
     return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=response)
 
 
+class FakeSlot(Slot):
+    def __init__(self, participants, line):
+        self._participants, self.line = participants, line
+
+    def release(self):
+        if self in self._participants.slots:
+            self._participants.slots.remove(self)
+            self._participants.demand.serve(self.line.participant)
+
+
 @dataclass(slots=True)
 class Participants:
-    """Records calls, rejects concurrent calls with one key, and replies with `answer`."""
+    """Records calls, rejects concurrent calls with one key, and replies with `answer`.
+
+    A call gets a slot unless `full` returns a reason. `slots` has those that are held.
+    """
 
     answer: Answering = succeed
     calls: list[CallRequest] = field(default_factory=list["CallRequest"])
+    full: Callable[[Line], Full | None] = lambda _: None
+    slots: list[FakeSlot] = field(default_factory=list["FakeSlot"])
+    demand: Demand | None = None
     _going_on: set[str] = field(default_factory=set[str])
 
     async def call(self, request: CallRequest) -> AttemptResult:
@@ -68,11 +84,14 @@ class Participants:
         finally:
             self._going_on.discard(request.key)
 
-    def reserve(self, line, waited_s):
-        return NO_SLOT
-
     def attach(self, demand):
-        pass
+        self.demand = demand
+
+    def reserve(self, line, waited_s):
+        if (full := self.full(line)) is not None:
+            return full
+        self.slots.append(slot := FakeSlot(self, line))
+        return slot
 
     def sides(self, saga_id: str) -> list[str]:
         """Return one saga's calls as "step/direction#attempt"."""
@@ -241,3 +260,4 @@ async def rig(
             await ledger.close()
     left = asyncio.all_tasks() - before - {running}
     assert not (check_leaks and left), f"left behind: {left}"
+    assert not (participants.slots or engine._context.quotas.saga_count), "a slot or a place in a quota has leaked"

@@ -122,6 +122,7 @@ def full(saga_id: str) -> Saga:
         attempts=attempts,
         attempts_left_out=MappingProxyType({"UNAVAILABLE": 7, "": 2}),
         next_attempt_time=after(9),
+        waits_for="the rate limit for größe",
         unsettled=True,
         refusals=3,
         spent_us=2**40,

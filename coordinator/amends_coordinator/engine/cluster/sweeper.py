@@ -8,7 +8,7 @@ and a lack of memory for large sagas delays only large ones.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
@@ -175,11 +175,13 @@ class Sweeper:
         may_be_missed = queued_count != self._queued_large_count or (claimed.has_more and memory.large_backlogged)
         memory.large_backlogged = claimed.skipped_large or may_be_missed
         memory.oversized_backlogged = claimed.skipped_oversized
+        taken = defaultdict[QuotaKey, list[int]](list)
+        for stored in claimed:
+            if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
+                taken[QuotaKey.of_queue(stored.waits_for)].append(stored.saga.due_time or 0)
+        quotas.backlogs.end_claim(room, taken, is_whole=not claimed.has_more)
         for stored in claimed:
             await self._adopt(stored)
-        queues = (stored.waits_for for stored in claimed)
-        taken = Counter(QuotaKey.of_queue(queue) for queue in queues if queue and queue.kind is WaitKind.LINE)
-        quotas.backlogs.end_claim(room, taken, is_complete=not claimed.has_more)
         if memory.large_backlogged and memory.large.room_bytes > 0:  # memory was freed during the claim
             self.sweep_soon()
         return claimed

@@ -1,7 +1,7 @@
 """Refills the head of each line from the rest of it, which waits in the ledger.
 
-While a line has a backlog, new sagas queue behind it. A claim loads only about as many as the line has served in the
-last second. Loading a saga costs a write, so a saga stays untouched until its turn is near.
+While a line has a backlog, calls with a later place queue behind it. A claim loads only about as many sagas as the line
+has served in the last second. Loading a saga costs a write, so a saga stays untouched until its turn is near.
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections import Counter
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from amends_coordinator.engine.execution.quota_keys import QuotaKey
     from amends_coordinator.ports.clock import Clock
@@ -23,8 +22,16 @@ LOOKAHEAD_S = 1.0
 
 @dataclass(slots=True)
 class _Backlog:
-    """`served` counts the sagas that left the head until `served_s`, and decays over `LOOKAHEAD_S`."""
+    """The rest of one line.
 
+    Attributes:
+        first_place: No saga in the ledger is known to have an earlier place.
+        saga_bytes: The size of the largest saga that was seen in the line.
+        served: The sagas that left the head until `served_s`. It decays over `LOOKAHEAD_S`.
+    """
+
+    first_place: int
+    saga_bytes: int = 1
     served: float = 0.0
     served_s: float = -math.inf
     grew_during_claim: bool = True
@@ -45,36 +52,54 @@ class Backlogs:
         self._backlogs: dict[QuotaKey, _Backlog] = {}
         self.on_low: Callable[[], None] = lambda: None
 
-    def __contains__(self, key: QuotaKey) -> bool:
-        return key in self._backlogs
+    def __iter__(self) -> Iterator[QuotaKey]:
+        return iter(self._backlogs)
 
-    def add(self, key: QuotaKey) -> None:
+    def first_place(self, key: QuotaKey) -> int | None:
+        """Return the place from which calls queue in the ledger, or None if the line has no backlog."""
+        backlog = self._backlogs.get(key)
+        return None if backlog is None else backlog.first_place
+
+    def add(self, key: QuotaKey, place: int, size_bytes: int) -> None:
         """Record that a saga waits in the ledger."""
-        self._backlogs.setdefault(key, _Backlog()).grew_during_claim = True
+        backlog = self._backlogs.setdefault(key, _Backlog(place))
+        backlog.first_place, backlog.grew_during_claim = min(backlog.first_place, place), True
+        backlog.saga_bytes = max(backlog.saga_bytes, size_bytes)
 
-    def served(self, key: QuotaKey) -> None:
+    def served(self, key: QuotaKey, size_bytes: int) -> None:
         """Record that a saga has left a head."""
         if (backlog := self._backlogs.get(key)) is not None:
             now_s = self._clock.elapsed_s()
             backlog.served, backlog.served_s = backlog.served_until(now_s) + 1, now_s
+            backlog.saga_bytes = max(backlog.saga_bytes, size_bytes)
+
+    def saga_bytes(self, key: QuotaKey) -> int:
+        """Return the size to expect of a line's sagas."""
+        backlog = self._backlogs.get(key)
+        return 1 if backlog is None else backlog.saga_bytes
 
     def wanted(self, key: QuotaKey) -> int:
         """Return how many sagas a claim should leave in a head."""
         backlog = self._backlogs.get(key)
-        return LEAST_REFILL + (0 if backlog is None else int(backlog.served_until(self._clock.elapsed_s())))
+        served = 0 if backlog is None else int(backlog.served_until(self._clock.elapsed_s()))
+        return LEAST_REFILL + served
 
-    def begin_claim(self) -> tuple[QuotaKey, ...]:
-        """Return the lines that have a backlog."""
+    def begin_claim(self) -> None:
         for backlog in self._backlogs.values():
             backlog.grew_during_claim = False
-        return tuple(self._backlogs)
 
-    def end_claim(self, room: Mapping[QuotaKey, int], taken: Counter[QuotaKey], *, is_complete: bool) -> None:
-        """Find out which lines have a backlog. A claim that `is_complete` was not cut short by its overall limit."""
-        for key, count in taken.items():
-            if count >= room.get(key, LEAST_REFILL) or not is_complete:
-                self.add(key)
-        for key, free in room.items():
-            backlog = self._backlogs.get(key)
-            if backlog is not None and is_complete and taken[key] < free and not backlog.grew_during_claim:
-                del self._backlogs[key]
+    def end_claim(self, room: Mapping[QuotaKey, int], taken: Mapping[QuotaKey, list[int]], *, is_whole: bool) -> None:
+        """Find out where each line's backlog begins, and whether it has one.
+
+        Args:
+            room: How many sagas the claim could take from each line that this node knew.
+            taken: The places of those that it took.
+            is_whole: The claim was not cut short by its overall limit.
+        """
+        for key in room.keys() | taken.keys():
+            places, backlog = taken.get(key, []), self._backlogs.get(key)
+            has_more = len(places) >= room.get(key, LEAST_REFILL) or not is_whole
+            if not (has_more or (backlog and backlog.grew_during_claim)):
+                self._backlogs.pop(key, None)
+            elif places:
+                self._backlogs.setdefault(key, _Backlog(0)).first_place = max(places)

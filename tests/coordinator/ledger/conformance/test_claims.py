@@ -8,14 +8,14 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import ClaimQuota, Ledger
-from amends_coordinator.ports.ledger.waiting import from_column, quota_queue
+from amends_coordinator.ports.ledger.waiting import from_column
 from tests.support.ledger.commands import cause, entry
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
-BANK = quota_queue("bank")
+BANK = from_column("bank")
 
 
 async def test_claim_prioritises_rollbacks(ledger: Ledger) -> None:

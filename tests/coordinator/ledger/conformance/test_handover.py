@@ -9,14 +9,14 @@ from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql import handover
 from amends_coordinator.ports.ledger import ClaimQuota, SupersededError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
-from amends_coordinator.ports.ledger.waiting import quota_queue
+from amends_coordinator.ports.ledger.waiting import from_column
 from tests.support.ledger.rigs import opened
 from tests.support.ledger.sagas import START, after, intent, new, saga, write
 
 pytestmark = pytest.mark.conformance
 
 LATER = after(10**9)
-HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, quota_queue("shop")
+HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, from_column("shop")
 
 
 def unloaded(saga_id, due_time=LATER, **changes):

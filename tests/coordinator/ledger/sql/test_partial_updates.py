@@ -92,7 +92,7 @@ def test_partial_intent_update_loses_no_change(name: str) -> None:
     written_ones = {*encode.INTENT_KEY, *encode.INTENT_CHANGES}  # the others stay as they were announced
     wanted = {column: cell for column, cell in whole_row(later).items() if column in written_ones}
     differing = {column for column, cell in wanted.items() if cell != whole_row(before)[column]}
-    assert differing or name in {"method", "created_time"}
+    assert differing or name == "method"
     kind, row = intent_row(later, before)
     assert kind is (encode.SETTLED if differing <= {*encode.SETTLED_CHANGES} else encode.INTENTS)
     if kind is encode.SETTLED:

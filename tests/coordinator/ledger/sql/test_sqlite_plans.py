@@ -23,7 +23,7 @@ from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
 from amends_coordinator.ports.ledger.filters import SagaFilter
-from amends_coordinator.ports.ledger.waiting import quota_queue
+from amends_coordinator.ports.ledger.waiting import from_column
 from tests.support.docs.pages import CHECKOUT
 from tests.support.ledger.databases import dialect, make_file, open_file, query
 from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
@@ -91,7 +91,7 @@ async def test_multi_row_updates_never_scan(tmp_path, analysed_rows):
 
 def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
     path = make_file(tmp_path)
-    for room in (UNLIMITED_QUOTA, ClaimQuota(each=5, left={quota_queue("bank"): 0, quota_queue("shop"): 0})):
+    for room in (UNLIMITED_QUOTA, ClaimQuota(each=5, left={from_column("bank"): 0, from_column("shop"): 0})):
 
         def claim(connection: Connection, room: ClaimQuota = room) -> object:
             return tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset(), room=room)
@@ -100,7 +100,7 @@ def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
         assert found.startswith("SEARCH saga USING INDEX ix_saga_due (goes_first=? AND due_time<?)")
 
 
-@pytest.mark.parametrize("left", [{}, {quota_queue("bank"): 0}])
+@pytest.mark.parametrize("left", [{}, {from_column("bank"): 0}])
 def test_claims_read_no_column_behind_the_input(tmp_path, left):
     """SQLite reads a whole input to reach a later column, so each claim would read the inputs of the whole backlog."""
     path, room = make_file(tmp_path), ClaimQuota(each=5, left=left)

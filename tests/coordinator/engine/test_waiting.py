@@ -1,0 +1,336 @@
+"""Waiting for a slot records no attempt, costs almost nothing and delays only its own line (S13, L2).
+
+The tests run in virtual time. `Mailroom` limits the method `Send`, and `Sell` of the same participant is free.
+"""
+
+import asyncio
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import pytest
+
+from amends import Retry, Saga, Service
+from amends._definition.payloads import to_message
+from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
+from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
+from amends_coordinator.ports.engine import StartRequest
+from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
+from amends_coordinator.ports.participants import Full
+from tests.coordinator.engine.test_cluster import ACTOR, LEASE_S, in_cluster
+from tests.support.engine.rig import LOST, NOT_SENT, REFUSED, stored
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
+ROOM, HEAD = 100, 10
+"""`max_running_sagas`, and the part of it that one line's head may use."""
+OK = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
+TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
+
+
+@dataclass
+class Letter:
+    copies: list[int] = field(default_factory=list)
+
+
+post = Service("waiting.Post")
+
+
+@post.step
+async def send(_: Letter) -> None: ...
+
+
+@post.step
+async def sell(_: Letter) -> None: ...
+
+
+@post.step
+async def recall(_: Letter) -> None: ...
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+class Mailroom:
+    """Has `capacity` slots for the methods in `limited`. Such a call takes a second, and then gets the next reply."""
+
+    def __init__(self, capacity, limited=("Send",), full=Full("room")):  # noqa: B008 - immutable
+        self.capacity, self.limited, self.full = capacity, limited, full
+        self.replies, self.received = [], []
+
+    async def join(self, cluster, **settings):
+        node = await cluster.add(self._answer, max_running_sagas=ROOM, **settings)
+        node.engine._context.directory.names["steps"] = []  # a participant, not a service that someone serves
+
+        def full(line):
+            held = sum(slot.line.method.endswith(self.limited) for slot in node.participants.slots)
+            return self.full if line.method.endswith(self.limited) and held >= self.capacity else None
+
+        node.participants.full = full
+        return node
+
+    async def _answer(self, request):
+        if not request.method.endswith(self.limited):
+            return REFUSED if request.step == "refused" else OK
+        self.received.append(request.saga_id)
+        await asyncio.sleep(1)
+        return self.replies.pop(0) if self.replies else OK
+
+
+def mail(timeout=DAY, **options):
+    saga = Saga("mail", input=Letter, timeout=timeout)
+    saga.pivot("send", send(Letter()), **options)
+    return saga
+
+
+def sale(*, then_mail=False):
+    saga = Saga("sale", input=Letter, timeout=DAY)
+    saga.step("sell", sell(Letter())).compensated_by(recall(Letter()), by_key=True)
+    if then_mail:
+        saga.step("send", send(Letter()), at_most_once=True).compensated_by(recall(Letter()), by_key=True)
+    return saga
+
+
+async def start(node, saga, count=1, prefix="s"):
+    definition = await node.ledger.put_definition(stored(saga))
+    payload = to_message(Letter, Letter([1, 2, 3]), "the input").SerializeToString()
+    ids = [f"{prefix}{number:03}" for number in range(count)]
+    for saga_id in ids:
+        await node.engine.start(StartRequest(saga_id=saga_id, definition=definition, input=payload))
+        await asyncio.sleep(0.001)
+    return ids
+
+
+async def kill(node):
+    node.running.cancel()
+    node.ledger.is_down = True
+    await node.engine.stop(0)
+
+
+def write_count(cluster):
+    return sum(record.stored.version for record in cluster.store.records.values())
+
+
+def call_of(cluster, saga_id, step="send"):
+    return cluster.saga(saga_id).intent(step, Direction.ACTION)
+
+
+@pytest.mark.parametrize("saga", [mail(), sale(then_mail=True)], ids=["first step", "later step"])
+@in_cluster
+async def test_backlog_writes_nothing_and_delays_no_other_line(cluster, saga):
+    node = await Mailroom(0).join(cluster)
+    await start(node, saga, 2 * ROOM)
+    await asyncio.sleep(2)
+    before = write_count(cluster)
+    await asyncio.sleep(70)
+    assert write_count(cluster) == before
+    assert node.running_sagas <= HEAD
+    await start(node, sale(), prefix="other")
+    assert cluster.saga("other000").state is SagaState.COMMITTED
+    assert cluster.store.records["other000"].stored.version == 2
+
+
+@pytest.mark.parametrize("saga", [mail(), sale(then_mail=True)], ids=["first step", "later step"])
+@in_cluster
+async def test_backlog_drains_in_order_at_full_speed_with_one_attempt_each(cluster, saga):
+    room = Mailroom(0)
+    node = await room.join(cluster)
+    ids = await start(node, saga, ROOM)
+    room.capacity = 4
+    await asyncio.sleep(ROOM / 4 + 1.5)
+    assert room.received == ids
+    assert {(call.state, call.attempt, call.waits_for) for call in (call_of(cluster, each) for each in ids)} == {
+        (IntentState.SUCCEEDED, 1, "")
+    }
+
+
+@in_cluster
+async def test_crash_leaves_only_the_call_in_flight_in_doubt(cluster):
+    room = Mailroom(1)
+    first = await room.join(cluster)
+    ids = await start(first, mail(at_most_once=True), 3 * HEAD)
+    await asyncio.sleep(2.5)
+    await kill(first)
+    await room.join(cluster)
+    await asyncio.sleep(LEASE_S + 4 + len(ids))
+    assert sorted(room.received) == ids
+    assert [each for each in ids if cluster.saga(each).state is not SagaState.COMMITTED] == [ids[2]]
+
+
+@in_cluster
+async def test_restart_loads_only_a_few_sagas_of_a_backlog_and_suspects_none(cluster):
+    room = Mailroom(0)
+    node = await room.join(cluster)
+    ids = await start(node, mail(), ROOM)
+    for _ in range(7):
+        await kill(node)
+        before = write_count(cluster)
+        node = await room.join(cluster)
+        await asyncio.sleep(LEASE_S + 5)
+        assert write_count(cluster) - before <= 2 * LEAST_REFILL
+    assert not any(cluster.saga(each).dead_letters or cluster.store.records[each].stored.crash_count for each in ids)
+
+
+@in_cluster
+async def test_stopping_node_leaves_the_next_call_without_an_attempt(cluster):
+    node = await Mailroom(1, limited=("Sell",)).join(cluster)
+    await start(node, sale(then_mail=True))
+    await node.engine.stop(5)
+    assert (call_of(cluster, "s000").attempts, call_of(cluster, "s000", "sell").state) == ((), IntentState.SUCCEEDED)
+
+
+@in_cluster
+async def test_call_that_is_turned_away_loses_its_attempt_and_keeps_its_place(cluster):
+    room = Mailroom(1)
+    room.replies = [TURNED_AWAY, TURNED_AWAY, OK, TURNED_AWAY]
+    ids = await start(await room.join(cluster), mail(), 3 * HEAD)
+    await asyncio.sleep(len(ids) + 4)
+    assert room.received == [ids[0], ids[0], ids[0], ids[1], *ids[1:]]
+    assert {len(call_of(cluster, each).attempts) for each in ids} == {1}
+
+
+@in_cluster
+async def test_retry_goes_ahead_of_the_backlog_and_its_unknown_attempt_stays_unknown(cluster):
+    room = Mailroom(1)
+    room.replies = [LOST, OK, TURNED_AWAY, REFUSED]
+    ids = await start(await room.join(cluster), mail(), 3 * HEAD)
+    await asyncio.sleep(4.5)
+    assert room.received[:4] == [ids[0], ids[1], ids[0], ids[0]]
+    call = call_of(cluster, ids[0])
+    assert (call.unsettled, [each.outcome for each in call.attempts]) == (True, [Outcome.UNKNOWN, Outcome.REJECTED])
+    assert cluster.saga(ids[0]).state is SagaState.RUNNING
+
+
+@in_cluster
+async def test_idempotency_window_begins_with_the_first_attempt(cluster):
+    room = Mailroom(0)
+    room.replies = [LOST]
+    await start(await room.join(cluster), mail(idempotency_window=120 * SECOND))
+    await asyncio.sleep(600)
+    room.capacity = 1
+    await asyncio.sleep(5)
+    assert cluster.saga("s000").state is SagaState.COMMITTED
+
+
+@in_cluster
+async def test_compensations_go_first_and_methods_take_turns(cluster):
+    room = Mailroom(0, limited=("Send", "Sell", "Recall"))
+    node = await room.join(cluster)
+    undone = Saga("undone", input=Letter)
+    undone.undo_only("note", recall(Letter()))
+    undone.wait_for("never", Letter, timeout=SECOND)
+    for saga, count, prefix in ((mail(), 3, "mail"), (sale(), 2, "sale"), (undone, 1, "undone")):
+        await start(node, saga, count, prefix)
+    await asyncio.sleep(2)
+    room.capacity = 1
+    await asyncio.sleep(7)
+    assert room.received == ["undone000", "mail000", "sale000", "mail001", "sale001", "mail002"]
+
+
+@pytest.mark.parametrize("index", [0, 2 * HEAD], ids=["in memory", "in the ledger"])
+@pytest.mark.parametrize("cause", ["abort", "timeout"])
+@in_cluster
+async def test_waiting_call_is_dropped_by_a_rollback(cluster, cause, index):
+    """S4, S10."""
+    room, saga = Mailroom(0), Saga("late", input=Letter, timeout=60 * SECOND)
+    saga.step("send", send(Letter())).compensated_by(recall(Letter()), by_key=True)
+    node = await room.join(cluster)
+    saga_id = (await start(node, saga, 3 * HEAD))[index]
+    if cause == "abort":
+        await node.engine.commands.abort(saga_id, ACTOR)
+    await asyncio.sleep(1 if cause == "abort" else 62)
+    ended = cluster.saga(saga_id)
+    assert (ended.state, ended.unproven, node.participants.sides(saga_id)) == (SagaState.COMPENSATED, False, [])
+
+
+@in_cluster
+async def test_saga_behind_the_head_has_not_passed_its_point_of_no_return(cluster):
+    """S6: a pivot in the head has passed it, because an older node would send that call without a check."""
+    node = await Mailroom(0).join(cluster)
+    ids = await start(node, mail(), 2 * HEAD)
+    await node.engine.commands.abort(ids[-1], ACTOR)
+    assert (await node.end(ids[-1])).saga.state is SagaState.COMPENSATED
+    with pytest.raises(CommandRefusedError):
+        await node.engine.commands.abort(ids[0], ACTOR)
+
+
+@in_cluster
+async def test_fan_outs_wait_without_attempts_and_share_their_line(cluster):
+    saga = Saga("copies", input=Letter, timeout=DAY)
+    saga.for_each("send", saga.input.copies, lambda _: send(Letter()), kind="retriable", concurrency=2)
+    room = Mailroom(3)
+    ids = await start(await room.join(cluster), saga, 3 * HEAD)
+    await asyncio.sleep(len(ids) + 3)
+    assert {cluster.saga(each).state for each in ids} == {SagaState.COMMITTED}
+    assert {call.attempt for each in ids for call in cluster.saga(each).intents if call.method} == {1}
+
+
+@pytest.mark.parametrize("count", [3, 3 * HEAD])
+@pytest.mark.parametrize("why", ["rate", "replies", "silent"])
+@in_cluster
+async def test_best_effort_step_is_skipped_only_if_its_participant_is_silent(cluster, why, count):
+    saga = Saga("optional", input=Letter, timeout=DAY)
+    saga.retriable("send", send(Letter()), best_effort=True, retry=Retry(total_timeout=5 * SECOND), timeout=SECOND * 2)
+    room = Mailroom(int(why == "replies"), full=Full("room", is_rate=why == "rate"))
+    node = await room.join(cluster)
+    if why != "replies":  # a call of another method hangs
+        node.participants.answer = lambda request: asyncio.sleep(1_000 * request.method.endswith("Sell"), OK)
+        await start(node, sale(), prefix="hung")
+    ids = await start(node, saga, count)
+    await asyncio.sleep(8 if why == "silent" else 100)
+    room.capacity = 1
+    await asyncio.sleep(count)
+    calls = [call_of(cluster, each) for each in ids]
+    assert {(call.state, call.attempt) for call in calls} == {
+        (IntentState.FAILED if why == "silent" else IntentState.SUCCEEDED, 1)
+    }
+
+
+@in_cluster
+async def test_signal_times_out_beside_a_call_that_waits(cluster):
+    """L1: the head is too small for these sagas, and the ledger cannot wake them from a line."""
+    saga = Saga("approved", input=Letter)
+    saga.step("send", send(Letter()), after=()).compensated_by(recall(Letter()), by_key=True)
+    saga.wait_for("approval", Letter, timeout=30 * SECOND, after=())
+    ids = await start(await Mailroom(0).join(cluster), saga, 3 * HEAD)
+    await asyncio.sleep(32)
+    assert {cluster.saga(each).failure.reason for each in ids} == {"SIGNAL_TIMED_OUT"}
+
+
+@in_cluster
+async def test_outage_and_hold_leave_the_backlog_untouched(cluster):
+    room, hold = Mailroom(0), HoldKey(HoldScope.PARTICIPANT, "steps")
+    node = await room.join(cluster)
+    ids = await start(node, mail(), 2 * ROOM)
+    await node.engine.commands.place_hold(hold, ACTOR)
+    await asyncio.sleep(60)
+    await node.engine.commands.release_hold(hold, ACTOR)
+    room.capacity, room.replies = 1, [NOT_SENT] * 20
+    await asyncio.sleep(20)
+    assert {cluster.store.records[each].stored.version for each in ids[ROOM // 2 :]} == {1}
+    room.capacity = 50
+    await asyncio.sleep(30)
+    assert {cluster.saga(each).state for each in ids} == {SagaState.COMMITTED}
+
+
+@in_cluster
+async def test_only_a_waiting_retry_is_stalled(cluster):
+    room = Mailroom(1)
+    room.replies = [LOST]
+    node = await room.join(cluster)
+    ids = await start(node, mail(), 3 * HEAD)
+    room.capacity = 0
+    await asyncio.sleep(600)
+    now = node.engine._context.clock.now()
+    page = await node.ledger.list_sagas(SagaFilter(stalled_since=now - 300_000_000), limit=100, before=None)
+    assert [each.saga.id for each in page.sagas] == ids[:1]
+    measures = await node.ledger.measure(now)
+    assert {queue.name: count for queue, count in measures.queued.items()} == {
+        "a slot for waiting.Post/Send at steps": len(ids)
+    }
+    assert (measures.oldest_due_time, measures.oldest_stalled_time) == (None, cluster.saga(ids[0]).progress_time)
