@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.saga import Intent, Saga
 
+EARLY_ATTEMPTS = 5
+
 
 def take_back(draft: Draft, call: Intent, place: Instant) -> Intent:
     """Remove the attempt in flight, which did not run. The call is due again from `place` on."""
@@ -34,9 +36,12 @@ def take_back(draft: Draft, call: Intent, place: Instant) -> Intent:
 def place_in_line(before: Saga, call: Intent, now: Instant) -> Instant:
     """Return the time that orders an announced call among the waiting ones. `before` is the saga before the decision.
 
-    A queued call keeps its place. A call that has had a turn, and a saga's first call, rank by the saga's age.
+    A queued call keeps its place. A call that has had a turn, and a saga's first call, rank by the saga's age. That
+    ends after `EARLY_ATTEMPTS`, because endless polls or requests to try later would starve the rest of the line.
     """
     stored = before.intent(*call.key)
     if stored is not None and stored.waits_for and stored.next_attempt_time is not None:
         return stored.next_attempt_time
-    return now if call.attempt == 1 and before.begun else before.created_time
+    is_new = call.attempt == 1 and before.begun
+    is_endless = call.attempt > EARLY_ATTEMPTS and bool(call.attempts[-2].status_code)
+    return now if is_new or is_endless else before.created_time

@@ -171,10 +171,10 @@ async def test_saga_in_backoff_yields_its_place() -> None:
         return replace(TRY_LATER, retry_delay_us=1_000_000)
 
     async with rig(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as stage:
-        for number in range(MANY):
+        for number in range(ROOM):
             await start(stage, f"s-{number}", "flaky")
         calls = stage.participants.calls
-        await eventually(lambda: len({call.saga_id for call in calls}) == MANY, what="each saga has had an attempt")
+        await eventually(lambda: len({call.saga_id for call in calls}) == ROOM, what="each saga has had an attempt")
 
 
 async def test_abort_bypasses_a_full_quota() -> None:

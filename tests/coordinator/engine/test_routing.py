@@ -164,15 +164,14 @@ async def test_undoubted_versions_last_until_the_registry_changes():
     given = {"step": "charge", "direction": Direction.ACTION, "method": f"{SERVICE}/Charge", "participant": "till"}
     call, request = SimpleNamespace(**given), CallRequest(**dict.fromkeys(CallRequest.__struct_fields__, ()) | given)
 
-    def routed_and_remembered():
-        assert router.undoubted_versions(call, definition) is None
-        return router.route(request, b"", definition)[0].code_versions, router.undoubted_versions(call, definition)
+    def needs_route_again():
+        assert router.needs_route(call, definition)
+        router.route(request, b"", definition)
+        return router.needs_route(call, definition)
 
     await registry.announce(code.announcement("new"))
-    routed, remembered = routed_and_remembered()
-    assert len(routed) == 1
-    assert remembered == routed
+    assert not needs_route_again()
     await registry.announce(version().announcement("old"))
-    assert routed_and_remembered()[1] is None, "the old code lacks a field, so each request must be checked"
+    assert needs_route_again(), "the old code lacks a field, so each request must be checked"
     await registry.withdraw("till", "old")
-    assert routed_and_remembered() == (routed, routed)
+    assert not needs_route_again()

@@ -31,7 +31,7 @@ def contents(saga):
         "steps": (index.created, index.done, index.settled, index.idle),
         "items": {name: replace(items, silent=sorted(items.silent)) for name, items in index.items.items()},
         "timers": index.timers.lists,
-        "intents": (intents.pending, intents.routes, intents.payload_bytes),
+        "intents": (intents.pending, intents.payload_bytes),
         "letters": (letters.reasons, letters.open_count, [letters.open_for(*each.key) for each in intents]),
     }
     if saga.state != "RUNNING":

@@ -66,7 +66,7 @@ ACCEPTS_SIGNAL = frozenset({IntentState.QUEUED, IntentState.WAITING})
 IntentKey: TypeAlias = tuple[StepName, Direction]
 
 Route: TypeAlias = tuple[str, str, bool]
-"""The participant and the service of a pending intent, and whether it is unsettled. An effect has no service."""
+"""The participant and the method of a pending intent, and whether it is unsettled. An effect has no method."""
 
 
 key_of: Callable[[Intent], IntentKey] = attrgetter("step", "direction")
@@ -241,18 +241,16 @@ class IndexedIntents(Rows[IntentKey, Intent]):
 
     Attributes:
         pending: The route of each pending intent.
-        routes: How many pending intents have each route.
         payload_bytes: The size of all requests and responses.
         cached_index: The `core.index.SagaIndex` that the last decision used, if any.
         unindexed: The intents that changed since that index.
     """
 
-    __slots__ = ("cached_index", "payload_bytes", "pending", "routes", "unindexed")
+    __slots__ = ("cached_index", "payload_bytes", "pending", "unindexed")
 
     def __init__(self) -> None:
         self.by_key = FlatMap()
         self.pending: dict[IntentKey, Route] = {}
-        self.routes: dict[Route, int] = {}
         self.payload_bytes = 0
         self.cached_index: Any = None  # Any: the model does not import the index
         self.unindexed: dict[IntentKey, Intent] = {}
@@ -269,20 +267,14 @@ class IndexedIntents(Rows[IntentKey, Intent]):
         """Return a copy with intents replaced or appended. Without an `index`, the cached one is kept."""
         result: IndexedIntents = object.__new__(IndexedIntents)
         pending = result.pending = self.pending.copy()
-        routes = result.routes = self.routes.copy()
         size = self.payload_bytes
         for key, new in changed.items():
             size += len(new.request) + len(new.response) if new.response else len(new.request)
             if old := self.by_key.find(key):
                 size -= len(old.request) + len(old.response) if old.response else len(old.request)
-                if route := pending.pop(key, None):
-                    if routes[route] == 1:
-                        del routes[route]
-                    else:
-                        routes[route] -= 1
+                pending.pop(key, None)
             if new.state is PENDING:
-                route = pending[key] = new.participant, new.method.partition("/")[0], new.unsettled
-                routes[route] = routes[route] + 1 if route in routes else 1
+                pending[key] = new.participant, new.method, new.unsettled
         if index is None:
             index = self.cached_index
             unindexed = _NO_ROWS if index is None else self.unindexed | changed

@@ -9,6 +9,7 @@ from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import FastStrEnum
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind, WaitReason
+from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -56,28 +57,34 @@ class QuotaKey(NamedTuple):
         return QuotaKey(target.partition(" ")[0], reach, _LARGE in target, queue.method, _UNTIL_SILENT in target)
 
 
+_SERVED = Reach.SERVED
 _key = lru_cache(maxsize=1_024)(QuotaKey)  # every write needs one
 
 
-def call_key(call: Intent, directory: Directory, is_large: bool, /) -> QuotaKey:
+def call_key(call: Intent, directory: Directory, saga_bytes: int) -> QuotaKey:
     """Return the key of a pending call's participant."""
-    participant, service = call.participant, call.method.partition("/")[0]
-    if participant and not directory.may_serve(participant, service):
-        return _key(participant, Reach.NOT_SERVING, is_large)
-    ended = call.attempts[:-1] if call.next_attempt_time is None else call.attempts
-    reach = Reach.OTHER_CODE if ended and ended[-1].reason.startswith(CODE_MISMATCH) else Reach.SERVED
-    return _key(participant or service, reach, is_large)
+    service, reach = call.method.partition("/")[0], _SERVED
+    if call.participant and not directory.may_serve(call.participant, service):
+        reach = Reach.NOT_SERVING
+    elif call.last_error and _found_other_code(call):
+        reach = Reach.OTHER_CODE
+    return _key(call.participant or service, reach, saga_bytes > LARGE_BYTES)
+
+
+def _found_other_code(call: Intent) -> bool:
+    ended = call.attempts[:-1] if call.in_flight else call.attempts
+    return bool(ended) and ended[-1].reason.startswith(CODE_MISMATCH)
 
 
 def pending_keys(
-    saga: Saga, directory: Directory, is_large: bool, queued: Collection[IntentKey] = (), /
+    saga: Saga, directory: Directory, saga_bytes: int, queued: Collection[IntentKey] = ()
 ) -> tuple[QuotaKey, ...]:
     """Return the keys of a saga's pending calls that are not queued. One call stands for all on its route."""
     intents = IndexedIntents.of(saga.intents)
     pending = {key: route for key, route in intents.pending.items() if key not in queued} if queued else intents.pending
     keys: tuple[QuotaKey, ...] = ()
-    for each in pending if len(pending) < 2 else dict(zip(pending.values(), pending, strict=True)).values():
+    for each in dict(zip(pending.values(), pending, strict=True)).values():
         call = intents.by_key[each]
-        if call.method and (key := call_key(call, directory, is_large)) not in keys:
+        if call.method and (key := call_key(call, directory, saga_bytes)) not in keys:
             keys += (key,)
     return keys

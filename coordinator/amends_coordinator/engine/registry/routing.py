@@ -67,7 +67,7 @@ class VersionRouter:
         self._registry, self._history, self._has_embedded_peers = registry, registry.history, has_embedded_peers
         self._codes = registry.history.codes
         self._generation = registry.generation
-        self._undoubted: dict[tuple[object, ...], frozenset[str]] = {}
+        self._undoubted: set[tuple[object, ...]] = set()
         self._doubts = lru_cache(CACHED_COMPARISONS)(self._find_doubts)
 
     def is_behind(self, loaded_s: float) -> bool:
@@ -82,12 +82,12 @@ class VersionRouter:
             except LedgerUnavailableError:
                 await asyncio.sleep(LEDGER_RETRY_DELAY_S)
 
-    def undoubted_versions(self, call: Intent, definition: CompiledDefinition) -> frozenset[str] | None:
-        """Return a call's `code_versions` if `route` has found that all can serve any such call, or else None."""
+    def needs_route(self, call: Intent, definition: CompiledDefinition) -> bool:
+        """Return False if `route` has found that every instance can serve any such call."""
         if self._generation != self._registry.generation or self._codes is not self._history.codes:
-            return None
+            return True
         reads = () if call.direction is _COMPENSATION else definition.response_reads(call.step)
-        return self._undoubted.get((call.participant, call.method, call.direction, reads))
+        return (call.participant, call.method, call.direction, reads) not in self._undoubted
 
     def route(
         self, request: CallRequest, stored: bytes, definition: CompiledDefinition
@@ -101,8 +101,8 @@ class VersionRouter:
         versions = frozenset(map(_code_version, instances))
         doubts = self._doubts(instances[0].participant, versions, request.method, request.direction, reads)
         if not doubts:
-            self._undoubted[request.participant, request.method, request.direction, reads] = versions
-            return replace(request, code_versions=versions), None
+            self._undoubted.add((request.participant, request.method, request.direction, reads))
+            return request, None
         checked: set[int] = set()
         found = ((version, each.mismatch or _mismatch(each.differences, stored, checked)) for version, each in doubts)
         mismatches = {version: mismatch for version, mismatch in found if mismatch}
