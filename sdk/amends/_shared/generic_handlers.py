@@ -1,8 +1,9 @@
 """Gets a servicer's handlers from generated code, without registering its methods with a server.
 
 A `grpc.aio` server accepts calls for generic handlers in order, from one queue. Newer grpcio releases give each
-registered method a queue of its own. The client's `SendWindow` and the coordinator's `Ramp` take the reply to a health
-check as proof that earlier calls were accepted, so the health service must be generic too.
+registered method a queue of its own. The client's `SendWindow` and the coordinator's `Ramp` take the reply to a ping as
+proof that earlier calls were accepted, so the methods must share the ping's queue. The client and released coordinators
+ping with a health check, so the health service must be generic too.
 """
 
 from __future__ import annotations

@@ -95,8 +95,9 @@ class ParticipantServer:
         threads: The size of the thread pool for sync (`def`) handlers, which must be unary. Further steps wait at
             the coordinator. A thread cannot be cancelled, so give blocking calls a timeout from
             `current_step().time_remaining()`. The process may exit while a handler outlasts `stop_grace_s`.
-        interceptors: Your interceptors, outermost first. They see messages and health checks, and see a rejection as an
-            abort. `current_step()` is not available in them. Their exceptions are reported like a handler's.
+        interceptors: Your interceptors, outermost first. They see messages, health checks and the coordinator's pings,
+            which have no handler. They see a rejection as an abort. `current_step()` is not available in them. Their
+            exceptions are reported like a handler's.
         credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
         server_credentials: Serves TLS, for example with `Credentials.for_server()`. None means plaintext.
         call_streams: Whether a coordinator may batch its calls on a stream. Turn it off if a proxy must see each call.
