@@ -8,28 +8,18 @@ from types import SimpleNamespace
 import pytest
 from msgspec import structs
 
-from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.barrier import BarrierTerms
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.participants import CallRequest
-from amends_coordinator.system import SystemClock
-from tests.support.participant.attempts import Directory, compensation, listening
+from tests.support.participant.attempts import Directory, caller_of, compensation, listening
 
 
 async def called(request: CallRequest, *names: str) -> tuple[AttemptResult, list[dict[str, str | bytes]]]:
     """Make the call. Return its answer and the metadata that the server received."""
     received: list[dict[str, str | bytes]] = []
-    async with listening(received) as address:
-        participants = GrpcParticipants(
-            directory=Directory(names, address),
-            clock=SystemClock(),
-            ledger_name="test",
-            payload_limit_bytes=1 << 20,
-            connect_gate_s=10,
-        )
+    async with listening(received) as address, caller_of(Directory(names, address)) as participants:
         answer = await participants.call(request)
-        await participants.close()
     return answer, received
 
 
@@ -60,17 +50,11 @@ async def test_call_without_a_recorded_participant_is_not_sent(names: tuple[str,
 
 async def test_compensation_prefers_the_instance_of_its_action() -> None:
     """S4: any other instance may have gained a barrier that has no row for the action."""
-    at_first, at_second = [], []
-    async with listening(at_first) as first, listening(at_second) as second:
+    at_first, at_second, rows = [], [], []
+    directory = SimpleNamespace(instances=lambda **_: rows)
+    async with listening(at_first) as first, listening(at_second) as second, caller_of(directory) as participants:
         (row,) = Directory(("bank-a",), first).instances(service="bank.Desk", participant="bank-a")
-        rows = [row]
-        participants = GrpcParticipants(
-            directory=SimpleNamespace(instances=lambda **_: rows),
-            clock=SystemClock(),
-            ledger_name="test",
-            payload_limit_bytes=1 << 20,
-            connect_gate_s=10,
-        )
+        rows.append(row)
         request = compensation(participant="bank-a", action_participant="bank-a")
         request = structs.replace(
             request, barrier=BarrierTerms(row_instances=(await participants.call(request)).instances)
@@ -81,6 +65,5 @@ async def test_compensation_prefers_the_instance_of_its_action() -> None:
         assert not (await participants.call(request)).row_withheld
         rows.append(row)
         assert not any([(await participants.call(request)).row_withheld for _ in range(2)])
-        await participants.close()
     targets = [[call["amends-action-target"] for call in calls] for calls in (at_first, at_second)]
     assert targets == [["same"] * 3, ["other"] * 2]

@@ -74,6 +74,7 @@ async def streaming(frames, *, limit=1 << 20, **options):
 
 async def test_concurrent_calls_share_frames_and_finish_in_any_order(frames, monkeypatch):
     monkeypatch.setattr("amends_coordinator.calls.backpressure.FREE_CALLS", 1_000)  # the ramp would split the frames
+    monkeypatch.setattr("amends_coordinator.calls.channels.CALLS_PER_CHANNEL", 1_000)  # so would a wait for a spare
     async with streaming(frames) as (call, handler, _):
         held = asyncio.create_task(call(**sku("hold")))
         names = [f"sku-{number}" for number in range(299)]
@@ -131,7 +132,7 @@ async def test_shutdown_finishes_calls_without_waiting_for_the_grace_period(fram
 
 async def test_restarted_instance_is_streamed_again(frames):
     def caller(server):
-        return lambda **_: streams.call(server.instance_id, f"/{RESERVE}", b"", [("x-test", "1")], 10)
+        return lambda **_: streams.call(server.instance_id, channel, f"/{RESERVE}", b"", [("x-test", "1")], 10)
 
     async with participant(Handler()) as first, grpc.aio.insecure_channel(first.address) as channel:
         streams, port = call_stream.CallStreams(channel, receive_limit_bytes=1 << 20), first.port
@@ -325,7 +326,7 @@ class Traffic:
 
             async def call(after_s, count=1):
                 self.now_s += after_s
-                arguments = (server.instance_id, f"/{RESERVE}", b"", [("x-test", "1")], 30)
+                arguments = (server.instance_id, channel, f"/{RESERVE}", b"", [("x-test", "1")], 30)
                 await asyncio.gather(*(streams.call(*arguments) for _ in range(count)))
                 await eventually(lambda: is_settled(streams), what="the probe ends and the stream opens")
 

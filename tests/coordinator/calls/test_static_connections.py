@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from amends_coordinator.ports.ledger import InstanceRow
-from amends_coordinator.system import SystemClock
-from tests.support.participant.attempts import compensation, listening
+from tests.support.participant.attempts import caller_of, compensation, listening
 
 
 @dataclass(slots=True)
@@ -45,20 +42,10 @@ class OneStatic:
         ]
 
 
-@asynccontextmanager
-async def calling(directory: OneStatic, secrets: Path | None = None) -> AsyncGenerator[GrpcParticipants]:
-    participants = GrpcParticipants(
-        directory=directory,
-        clock=SystemClock(),
-        ledger_name="test",
-        payload_limit_bytes=1 << 20,
-        connect_gate_s=1,
-        secrets=Secrets(str(secrets or "")),
+def calling(directory: OneStatic, secrets: Path | None = None):
+    return caller_of(
+        directory, connect_gate_s=0.1 if directory.connection.tls else 10, secrets=Secrets(str(secrets or ""))
     )
-    try:
-        yield participants
-    finally:
-        await participants.close()
 
 
 async def test_configured_headers_are_sent() -> None:

@@ -15,6 +15,7 @@ import pytest
 from grpc_health.v1 import health_pb2  # type: ignore[import-untyped] # ships no types
 
 from amends import CannotListenError, InvalidParticipantError, NotStartedError, ParticipantServer
+from amends_coordinator.calls.channels import PING
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.support.participant.calls import (
@@ -235,8 +236,9 @@ async def _refused(channel: grpc.aio.Channel) -> None:
                 return
 
 
-async def test_health_check_waits_for_the_calls_before_it() -> None:
-    """The coordinator spreads a burst by this order."""
+@pytest.mark.parametrize("path", [PING, "/grpc.health.v1.Health/Check"])
+async def test_ping_waits_for_the_calls_before_it(path: str) -> None:
+    """The coordinator spreads a burst by this order. Released coordinators ping with a health check."""
     started = []
 
     async def reserve(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -248,6 +250,6 @@ async def test_health_check_waits_for_the_calls_before_it() -> None:
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
         await channel.channel_ready()
         calls = [InventoryServiceStub(channel).Reserve(ReserveRequest()) for _ in range(200)]
-        await health_of(channel, "")
+        await channel.unary_unary(path)(b"").code()
         assert len(started) > 150
         await asyncio.gather(*calls)

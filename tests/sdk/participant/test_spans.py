@@ -8,17 +8,28 @@ from unittest.mock import Mock
 import grpc
 import pytest
 from opentelemetry import propagate, trace
+from opentelemetry.instrumentation.grpc import aio_server_interceptor
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, DEFAULT_ON
 from opentelemetry.trace import SpanKind, StatusCode
 
-from amends import Rejected, current_step
+from amends import ParticipantServer, Rejected, current_step
 from amends.participant._dispatch import tracing
+from amends.participant.callers import RequireCaller
+from amends_coordinator.calls.channels import PING
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.sdk.participant.test_answers import answer_of, reserve, serving_servicer
-from tests.support.participant.calls import RESERVE, Behaviour, ReserveContext, SyncInventory, as_step
+from tests.support.participant.calls import (
+    NO_COORDINATOR,
+    RESERVE,
+    Behaviour,
+    Inventory,
+    ReserveContext,
+    SyncInventory,
+    as_step,
+)
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
@@ -61,6 +72,20 @@ async def test_span_is_current_and_child_of_the_attempt(exported: InMemorySpanEx
     assert span.attributes["amends.saga.id"] == "order-1"
     assert span.attributes["rpc.response.status_code"] == "OK"
     assert span.status.status_code is StatusCode.UNSET
+
+
+async def test_ping_passes_interceptors_without_a_span_or_a_log_record(exported, caplog) -> None:
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exported))
+    interceptors = [aio_server_interceptor(provider), RequireCaller("coordinator")]
+    server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0, interceptors=interceptors)
+    server.add(Inventory())
+    async with server, grpc.aio.insecure_channel(server.address) as channel:
+        caplog.set_level("INFO")
+        assert await channel.unary_unary(PING)(b"").code() is grpc.StatusCode.UNIMPLEMENTED
+        assert not exported.get_finished_spans()
+        assert [each.message for each in caplog.records if NO_COORDINATOR not in each.message] == []
+        assert (await reserve(channel, TRACED)).code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def _refuses(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:

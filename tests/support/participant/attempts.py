@@ -1,17 +1,21 @@
-"""A catch-all gRPC server and a sample call."""
+"""A catch-all gRPC server, a sample call, and a caller that uses the adapter as the engine does."""
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 import grpc
+from msgspec.structs import replace
 
+from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, StepKind
 from amends_coordinator.ports.ledger import InstanceRow
-from amends_coordinator.ports.participants import CallRequest
+from amends_coordinator.ports.participants import CallRequest, Full, Line
 from amends_coordinator.system import SystemClock
 
 
@@ -96,3 +100,64 @@ class Directory:
             for name in self.serving(service)
             if participant == name
         ]
+
+
+def line_of(request):
+    return Line(request.participant, request.method, request.direction is Direction.ACTION, request.code_versions)
+
+
+class Caller:
+    """Implements `Demand`, and waits for slots in no particular order."""
+
+    def __init__(self, adapter):
+        self.adapter, self._room, self._waiting = adapter, asyncio.Event(), Counter()
+        adapter.attach(self)
+
+    def serve(self, participant):
+        self._room.set()
+        self._room.clear()
+
+    def count(self, participant):
+        return self._waiting[participant]
+
+    def reserve(self, request, waited_s=None):
+        return self.adapter.reserve(line_of(request), waited_s)
+
+    async def slot(self, request):
+        """Wait for a slot. Like the engine, it also polls for new instances."""
+        now = asyncio.get_running_loop().time
+        began_s, found = now(), self.reserve(request)
+        self._waiting[request.participant] += 1
+        try:
+            while isinstance(found, Full):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(found.delay_s, 0.25)):
+                        await self._room.wait()
+                found = self.reserve(request, now() - began_s)
+        finally:
+            self._waiting[request.participant] -= 1
+        return found
+
+    async def attempt(self, request, slot):
+        """Make one attempt, and release its slot."""
+        try:
+            return await self.adapter.call(replace(request, slot=slot))
+        finally:
+            slot.release()
+
+    async def call(self, request):
+        """Return the first result that the engine would record."""
+        while (answer := await self.attempt(request, await self.slot(request))).full_limit:
+            pass
+        return answer
+
+
+@asynccontextmanager
+async def caller_of(directory, **options):
+    """Yield a `Caller` with a new adapter. The options are those of `GrpcParticipants`."""
+    defaults = {"ledger_name": "test", "payload_limit_bytes": 1 << 20, "connect_gate_s": 10, "clock": SystemClock()}
+    adapter = GrpcParticipants(directory=directory, **{**defaults, **options})
+    try:
+        yield Caller(adapter)
+    finally:
+        await adapter.close()

@@ -10,9 +10,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.calls import call_stream
 from amends_coordinator.calls.call_stream import CallStream, CallStreams, unary_call
-from amends_coordinator.calls.participants import GrpcParticipants
-from amends_coordinator.system import SystemClock
-from tests.support.participant.attempts import Directory, compensation
+from tests.support.participant.attempts import Directory, caller_of, compensation
 from tests.support.participant.calls import RESERVE
 from tests.support.waiting import pause
 
@@ -35,16 +33,16 @@ def force_transport(monkeypatch, name):
     keep_streams_fresh(monkeypatch)
 
     async def unary(self, instance_id, *call):
-        return await unary_call(self._channel, *call)
+        return await unary_call(*call)
 
-    async def stream(self, instance_id, path, *call):
+    async def stream(self, instance_id, channel, path, *call):
         offer = ("amends-call-stream", instance_id)
         for _ in range(call_stream.BUSY_REPLIES):
             self._negotiate(path, offer, [offer])
         self._stream()
         while not self._probe.done() or (self._next is not None and not self._next.is_open):
             await pause()
-        return await negotiated(self, instance_id, path, *call)
+        return await negotiated(self, instance_id, channel, path, *call)
 
     monkeypatch.setattr(CallStreams, "call", stream if name == "stream" else unary)
 
@@ -76,20 +74,10 @@ def count_frames(monkeypatch):
 
 
 @asynccontextmanager
-async def calling(address, instance_id, *, payload_limit_bytes=1 << 20, **options):
+async def calling(address, instance_id, **options):
     """Yield a function that makes one attempt with the coordinator's adapter. It takes `CallRequest` fields."""
-    adapter = GrpcParticipants(
-        directory=Directory(("bank",), address, instance_id),
-        clock=SystemClock(),
-        ledger_name="test",
-        payload_limit_bytes=payload_limit_bytes,
-        connect_gate_s=10,
-        **options,
-    )
-    try:
-        yield lambda **fields: adapter.call(replace(compensation(), **{"method": RESERVE, **fields}))
-    finally:
-        await adapter.close()
+    async with caller_of(Directory(("bank",), address, instance_id), **options) as caller:
+        yield lambda **fields: caller.call(replace(compensation(), **{"method": RESERVE, **fields}))
 
 
 async def until_streamed(call, frames):
