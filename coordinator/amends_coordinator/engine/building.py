@@ -25,7 +25,7 @@ from amends_coordinator.engine.execution.lines import Ticket
 from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
 from amends_coordinator.ports.engine import BuilderUnavailableError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
-from amends_coordinator.ports.participants import NO_SLOT, CallRequest, Line
+from amends_coordinator.ports.participants import CallRequest, Line
 
 if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -104,9 +104,7 @@ async def _call_in_turn(context: DriverContext, call: CallRequest) -> AttemptRes
                 async with asyncio.timeout_at(end_s):
                     await turn.wait()
             deadline_time = Instant(context.clock.now() + call.timeout_us)
-            answer = await context.participants.call(
-                replace(call, slot=ticket.slot or NO_SLOT, deadline_time=deadline_time)
-            )
+            answer = await context.participants.call(replace(call, slot=ticket.slot, deadline_time=deadline_time))
         except TimeoutError:
             return AttemptResult(outcome=Outcome.NOT_SENT, message=f"the call still waits for {ticket.waits_for}")
         finally:

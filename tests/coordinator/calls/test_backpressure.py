@@ -37,8 +37,7 @@ def send_all(pressure, method):
     """Return how many of 100 calls may be sent."""
     sent = 0
     while sent < 100 and not pressure.full(method, ONE):
-        pressure.pace(method)
-        pressure.in_flight[method] += 1
+        pressure.add(method)
         sent += 1
     return sent
 
@@ -95,8 +94,7 @@ async def start_times(pressure, count, instances=ONE, lag_s=0.0):
             assert (full.waits_for, full.is_rate) == ("the rate limit for mail", True)
             await asyncio.sleep(full.delay_s + lag_s)
         else:
-            pressure.pace("mail")
-            pressure.in_flight["mail"] += 1
+            pressure.add("mail")
             times.append(asyncio.get_running_loop().time())
     return times
 
@@ -181,7 +179,8 @@ def test_unknown_rate_is_probed_with_one_call(instances, rate):
         pressure = Backpressure()
         await asyncio.sleep(turn_away(pressure, rate_reply(20, rate), instances).delay_s)
         assert pressure.full("mail", instances) is None
-        pressure.pace("mail")
+        pressure.add("mail")
+        pressure.in_flight["mail"] -= 1
         assert pressure.full("mail", instances) is None, "a probe that has ended makes room for the next"
         pressure.in_flight["mail"] += 1
         assert pressure.full("mail", instances)

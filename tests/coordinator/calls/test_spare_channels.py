@@ -8,7 +8,7 @@ import pytest
 from amends.participant import server as participant_server
 from amends_coordinator.calls import channels
 from amends_coordinator.calls.call_stream import MAX_STREAMS, CallStream
-from amends_coordinator.calls.channels import CALLS_PER_CHANNEL, READY
+from amends_coordinator.calls.channels import CALLS_PER_CHANNEL, PING, READY
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
@@ -68,15 +68,25 @@ async def test_light_load_uses_one_channel():
 async def test_call_streams_and_pings_fit_beside_unary_calls(frames, monkeypatch):
     options = [*participant_server.SERVER_OPTIONS, ("grpc.max_concurrent_streams", 100)]
     monkeypatch.setattr(participant_server, "SERVER_OPTIONS", options)
-    async with streaming(frames) as (call, handler, _):
+    used, stream_call, opened, open_channel = set(), CallStream.call, [], grpc.aio.insecure_channel
+
+    def recording(target, *rest, **named):
+        opened.append((target, open_channel(target, *rest, **named)))
+        return opened[-1][1]
+
+    monkeypatch.setattr(grpc.aio, "insecure_channel", recording)
+    async with streaming(frames) as (call, handler, server):
+        first = next(channel for target, channel in opened if target == server.address)
+        names = {f"hold-unary-{number}" for number in range(130)}
+        made = [asyncio.create_task(call(**sku(name), attempt=2)) for name in names]
+        await eventually(lambda: names <= set(handler.started), what="unary calls fill the first channel")
         monkeypatch.setattr(CallStream, "needs_successor", lambda *_: True)
-        made = []
-        while len(frames) < MAX_STREAMS + 4:  # each held call keeps its stream open
+        monkeypatch.setattr(CallStream, "call", lambda self, *rest: used.add(self) or stream_call(self, *rest))
+        while len(used) < MAX_STREAMS:  # each held call keeps its stream open
+            assert len(made) < 400, "a stream does not open"
             made.append(asyncio.create_task(call(**sku(name := f"hold-{len(made)}"))))
             await handler.reached(name)
-        names = {f"hold-unary-{number}" for number in range(130)}
-        made += [asyncio.create_task(call(**sku(name), attempt=2)) for name in names]
-        await eventually(lambda: names <= set(handler.started), what="every call is in flight")
+        assert await first.unary_unary(PING)(b"", timeout=20).code() is grpc.StatusCode.UNIMPLEMENTED
         handler.release.set()
         assert {answer.outcome for answer in await asyncio.gather(*made)} == {Outcome.SUCCEEDED}
 

@@ -52,13 +52,13 @@ async def succeed(request: CallRequest) -> AttemptResult:
 
 
 class FakeSlot(Slot):
-    def __init__(self, participants, line):
-        self._participants, self.line = participants, line
+    participants: Participants
+    line: Line
 
     def release(self):
-        if self in self._participants.slots:
-            self._participants.slots.remove(self)
-            self._participants.demand.serve(self.line.participant)
+        if self in self.participants.slots:
+            self.participants.slots.remove(self)
+            self.participants.demand.serve(self.line.participant)
 
 
 @dataclass(slots=True)
