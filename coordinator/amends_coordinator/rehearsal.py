@@ -187,7 +187,7 @@ class RehearsedCoordinator:
         ledger_name: str,
         settings: Mapping[str, float],
     ) -> None:
-        self._ledger = WatchedLedger(store, around=hooks, clock=clock)
+        self._ledger = WatchedLedger(store, around=self, clock=clock)
         self._hooks = hooks
         self._participants = participants
         telemetry = RehearsedTelemetry(hooks)
@@ -195,15 +195,16 @@ class RehearsedCoordinator:
         limit_bytes = engine_settings.payload_limit_bytes
         catalog = RehearsedCatalog(ledger_name=ledger_name)
         self._registry = Registry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
+        self._channels = FixedChannels(
+            {each.name: each.channel for each in participants},
+            clock=clock,
+            ledger_name=ledger_name,
+            limit_bytes=limit_bytes,
+            around=hooks.call,
+        )
         self._engine = Engine(
             ledger=self._ledger,
-            participants=FixedChannels(
-                {each.name: each.channel for each in participants},
-                clock=clock,
-                ledger_name=ledger_name,
-                limit_bytes=limit_bytes,
-                around=hooks.call,
-            ),
+            participants=self._channels,
             directory=self._registry,
             clock=clock,
             ids=ids,
@@ -251,6 +252,16 @@ class RehearsedCoordinator:
         self._running = asyncio.create_task(self._engine.run(), name="run coordinator")
         self._running.add_done_callback(self._ended)
 
+    async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
+        """See `WriteHook`. The hook of a queued call that the write drops ends first."""
+        ended = (each for each in write.intents if not (each.waits_for or each.in_flight))
+        await self._channels.withdraw((write.saga.id, each.key) for each in ended)
+        return await self._hooks.write(write, commit)
+
+    def skipped(self, idle_s: float) -> None:
+        """See `WriteHook`."""
+        self._hooks.skipped(idle_s)
+
     def kill(self) -> None:
         """Simulate a crash by cutting off the ledger. Call `clean_up` afterwards."""
         self._ledger.die()
@@ -270,6 +281,7 @@ class RehearsedCoordinator:
             await asyncio.gather(self._running, return_exceptions=True)
             self._running = None
         await self._engine.stop(0.0)
+        await self._channels.withdraw()
 
     def _ended(self, running: asyncio.Task[None]) -> None:
         error = None if running.cancelled() else running.exception()

@@ -348,7 +348,8 @@ class TimeoutDuring(_CallInjector):
         if left_s > self.MARGIN_S:
             return await _down(self._since_s, controls.deadline_s)
         answer = await send()
-        await asyncio.sleep(max(0.0, left_s + 1.0))
+        if not answer.full_limit:  # otherwise the saga timed out while the call waited for a slot
+            await asyncio.sleep(max(0.0, left_s + 1.0))
         return answer
 
 

@@ -73,10 +73,11 @@ class WriteSite:
     Attributes:
         saga_id: The saga's ID.
         state: The saga's new state: an `amends.v1.Saga.State` name without its prefix.
-        changes: The intents that the write adds or changes.
+        changes: The intents that the write adds or changes, except those in `queued`.
         verb: The command behind the write, such as "abort" or "retry". Empty for the coordinator's own decisions.
         parent_saga_id: The saga that started this one, if any.
         parent_call: The step and direction of the parent's call. None for a saga that calls a dead letter handler.
+        queued: Describes each call that the write leaves waiting for a slot.
     """
 
     saga_id: str
@@ -85,9 +86,10 @@ class WriteSite:
     verb: str = ""
     parent_saga_id: str = ""
     parent_call: tuple[str, Direction] | None = None
+    queued: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return ", ".join((self.verb or self.state, *map(str, self.changes)))
+        return ", ".join((self.verb or self.state, *map(str, self.changes), *self.queued))
 
 
 class Fault(Protocol):
@@ -98,7 +100,7 @@ class Fault(Protocol):
 
         `send()` runs the handler. Skip it to lose the request, await it twice to duplicate the request, or pass it to
         `Rehearsal.later` to deliver it late. Use `asyncio.sleep` to let virtual time pass. The task is cancelled if the
-        coordinator abandons the call or is killed.
+        coordinator abandons the call or is killed. If a limit turns the call away, `send()` waits for its slot.
         """
         ...
 

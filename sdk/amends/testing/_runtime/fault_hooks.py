@@ -150,7 +150,9 @@ def _write_site(write: LedgerWrite) -> WriteSite:
             begins=intent.in_flight,
         )
         for intent in write.intents
+        if not intent.waits_for
     )
+    queued = (each for each in write.intents if each.waits_for)
     parent = write.saga.links and write.saga.links.parent
     return WriteSite(
         saga_id=write.saga.id,
@@ -159,4 +161,5 @@ def _write_site(write: LedgerWrite) -> WriteSite:
         verb=write.verb,
         parent_saga_id=parent.saga_id if parent else "",
         parent_call=(parent.step, Direction(parent.direction.value.lower())) if parent and parent.step else None,
+        queued=tuple(f"{each.step}/{each.direction.value.lower()} waits for {each.waits_for}" for each in queued),
     )
