@@ -42,6 +42,7 @@ class EventFeed(LogTelemetry):
         self._clock = clock
         self._instances: dict[tuple[str, str], _Instance] = {}
         self._waiting: dict[str, set[tuple[StepName, Direction]]] = {}
+        self._queued: dict[str, set[tuple[StepName, Direction]]] = {}
         self._exceptions: dict[str, dict[tuple[StepName, Direction], str]] = {}
 
     def handler_raised(self, request: CallRequest, exception: str) -> None:
@@ -67,6 +68,7 @@ class EventFeed(LogTelemetry):
         )
         if saga.state.ended:
             self._waiting.pop(saga.id, None)
+            self._queued.pop(saga.id, None)
             self._exceptions.pop(saga.id, None)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
@@ -75,9 +77,12 @@ class EventFeed(LogTelemetry):
             if len(attempts) > 1 and attempts[-1].node != attempts[-2].node:
                 self._emit_retry(saga, intent)
             return
+        if intent.waits_for:
+            self._emit_queued(saga, intent)
+            return
         outcome = attempts[-1].outcome if attempts else None
-        if intent.waits_for or (intent.waiting and outcome in (Outcome.NOT_SENT, None)):
-            return  # no attempt has ended, or `call_not_sent` reports it
+        if intent.waiting and outcome in (Outcome.NOT_SENT, None):
+            return  # reported by `call_not_sent`
         self._waiting.get(saga.id, set()).discard(intent.key)
         self._emit(
             CallEnded(
@@ -149,6 +154,15 @@ class EventFeed(LogTelemetry):
         current = self._instances.pop((participant, instance_id), None)
         if current is not None:
             self._emit(ParticipantLeft(participant=participant, address=current.address, lease_expired=False))
+
+    def _emit_queued(self, saga: Saga, intent: Intent) -> None:
+        """Report a call's wait for a slot once, however often it is turned away."""
+        if intent.key not in (queued := self._queued.setdefault(saga.id, set())):
+            queued.add(intent.key)
+            step, direction, reason = *intent.key, f"for {intent.waits_for}"
+            self._emit(
+                CallBlocked(saga_id=saga.id, step=step, direction=direction, method=intent.method, reason=reason)
+            )
 
     def _emit_retry(self, saga: Saga, intent: Intent) -> None:
         self._emit(
@@ -222,15 +236,15 @@ class CallRetried:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallBlocked:
-    """A call cannot be sent. If no participant serves it, `serving` lists the services that are available."""
+    """A call cannot be sent, or waits for a slot. If no participant serves it, `serving` lists the other services."""
 
     saga_id: str
     step: str
     direction: Direction
     method: str
     reason: str
-    no_participant: bool
-    serving: tuple[tuple[str, tuple[str, ...]], ...]
+    no_participant: bool = False
+    serving: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -101,7 +101,10 @@ class Notices:
             with suppress(AmendsError, TimeoutError):  # The response of a wait has no intents.
                 async with asyncio.timeout(ADVICE_TIMEOUT_S):
                     saga = await self._get_saga(saga.saga_id)
-            return f"{cause}; repair it, then {wait_again}" if (cause := blocked_child(saga)) else wait_again
+            if cause := blocked_child(saga):
+                return f"{cause}; repair it, then {wait_again}"
+            slot = next((each.waits_for for each in saga.intents if each.waits_for), saga.waits_for)
+            return f"it waits for {cut(slot, 256)}; {wait_again}" if slot else wait_again
         more = f". It has {len(letters)} open dead letters" if len(letters) > 1 else ""
         goes_on = f". The saga continues; {wait_again}" if _reason(letters[0]) in INFORMATIONAL else ""
         return f"it {self._describe(letters[0])}{more}{goes_on}"

@@ -198,7 +198,7 @@ def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Int
         last = intent.attempts[-1] if failed and intent.attempts else Attempt()
         error = last.status_code, last.error_reason if detailed else ""
         family = fan_out if is_item else (intent.method if detailed else "",)
-        groups[failed, family, intent.direction, intent.state, error].append(index)
+        groups[failed, family, intent.direction, intent.state, error, intent.waits_for].append(index)
     rows: dict[int, Intent | Fold] = dict(enumerate(intents))
     for key, indexes in groups.items():
         if len(indexes) > WHOLE_GROUP:

@@ -133,7 +133,7 @@ def _fold_lane(fold: Fold, end: int) -> Lane:
         number=f"x{len(fold.intents)}",
         spans=(Span(_kind(first), begin, finish, mark),) if calls else (),
         duration_us=finish - begin if calls else None,
-        note=intent_state(first).lower().replace("_", " "),
+        note="wait for a slot" if first.waits_for else intent_state(first).lower().replace("_", " "),
         mark=mark,
         fold=fold,
     )
@@ -211,14 +211,16 @@ def _collapsed_lane(
 
 
 def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
-    """Build the lane of a scheduled attempt, or of an intent without attempts."""
+    """Build the lane of a scheduled or queued attempt, or of an intent without attempts."""
     since = _waiting_since(intent, before)
     span = None
     if since is not None and intent.state in (Intent.STATE_PENDING, Intent.STATE_WAITING):
         span = Span(Kind.WAIT, since, max(since, end), Mark.RUNNING)
     elif since is not None and _has_waited(intent):
         span = Span(Kind.WAIT, since, max(since, micros(intent.update_time)))
-    if intent.HasField("next_attempt_time"):
+    if intent.waits_for:
+        note = "waits for a slot"
+    elif intent.HasField("next_attempt_time"):
         today = instant(Timestamp(seconds=end // 1_000_000)).partition(" ")[0]
         note = f"{due_label(intent, short=True)} {instant(intent.next_attempt_time).removeprefix(f'{today} ')}"
     else:

@@ -133,6 +133,16 @@ async def test_blocked_call_is_emitted_once(saga: Saga) -> None:
     assert (again.no_participant, again.serving) == (False, ())
 
 
+async def test_queued_call_is_emitted_once_and_not_as_a_retry(saga: Saga) -> None:
+    observer = Observer()
+    for _ in range(3):
+        observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, None)))
+        observer.telemetry.intent_moved(saga, replace(pending_intent(saga, again=NOW), waits_for="a slot"))
+    (waits,) = observer.events
+    assert isinstance(waits, feed.CallBlocked)
+    assert (waits.reason, waits.no_participant) == ("for a slot", False)
+
+
 async def test_participant_changes_are_emitted_but_renewals_are_not() -> None:
     observer = Observer()
     for address in ("127.0.0.1:1", "127.0.0.1:1", "127.0.0.1:2"):

@@ -26,7 +26,7 @@ from amends.cli.options import (
     with_filters,
 )
 from amends.cli.render.rows import saga_rows
-from amends.cli.render.show import console, print_lines, saga_state
+from amends.cli.render.show import console, print_lines, saga_state, wait_text
 from amends.cli.render.views import Display, SagaDetail
 from amends.cli.steps import require_calls
 from amends.errors import CoordinatorUnavailableError
@@ -201,9 +201,12 @@ def signal(
 @saga_commands.command()
 def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
     """Run a saga's scheduled retries immediately."""
+    before = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
     request = RunSagaNowRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     saga = call(coordinator, lambda api: api.operator.RunSagaNow, request).saga
-    _report(saga, "no retries are scheduled" if saga.state == Saga.STATE_COMPENSATION_FAILED else "due now")
+    wait = wait_text(next((each for each in before.intents if each.waits_for), before))
+    result = f"due now, but still {wait}" if wait else "due now"
+    _report(saga, "no retries are scheduled" if saga.state == Saga.STATE_COMPENSATION_FAILED else result)
 
 
 @saga_commands.command()

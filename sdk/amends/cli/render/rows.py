@@ -8,7 +8,7 @@ from rich.console import Console
 from rich.text import Text
 
 from amends._shared.formats import LONGEST_NAME, cut, cut_middle, instant
-from amends.cli.render.show import BACKWARD, BAD, BUSY, QUIET, age, columns, saga_state, state_text
+from amends.cli.render.show import BACKWARD, BAD, BUSY, QUIET, age, columns, saga_state, state_text, wait_text
 from amends.v1.saga_pb2 import Saga
 
 TITLES = ("SAGA", "DEFINITION", "STATE", "PROGRESS", "STARTED", "DURATION", "")
@@ -86,6 +86,7 @@ def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
         Text("unproven", BACKWARD) if saga.unproven else Text(),
         Text("purged", QUIET) if saga.purged else Text(),
         Text(f"sleeps until {instant(saga.sleep_end_time)}", QUIET) if saga.HasField("sleep_end_time") else Text(),
+        Text(wait_text(saga), QUIET),
         Text(f"no progress since {instant(saga.progress_time)}", BACKWARD) if shows_progress_time else Text(),
     ]
     return Text(", ").join(note for note in notes if note)

@@ -100,7 +100,7 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
 def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "") -> Tree:
     """Render a saga with its intents in ledger order. `trace_url` has the placeholder {trace_id}."""
     tree, summary = Tree(_headline(saga), guide_style=QUIET), summary or summarize(saga)
-    for line in (*_parent_line(saga), *_notes(saga)):
+    for line in (*_parent_line(saga), *_queue_line(saga), *_notes(saga)):
         tree.add(line)
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
@@ -165,6 +165,11 @@ def _parent_line(saga: Saga) -> Iterator[Text]:
         yield Text(f"parent: {escape(saga.parent_saga_id)}  {escape(role)}")
 
 
+def _queue_line(saga: Saga) -> Iterator[Text]:
+    if saga.waits_for and not any(each.waits_for for each in saga.intents):
+        yield Text(wait_text(saga), BUSY)
+
+
 def _notes(saga: Saga) -> Iterator[Text]:
     if saga.HasField("pause_time"):
         yield Text(f"on hold (everything): restored, with its timers stopped at {instant(saga.pause_time)}", BACKWARD)
@@ -223,7 +228,8 @@ class _IntentColumns:
         self._state = max((len(intent_state(intent)) for intent in saga.intents), default=0)
 
     def fold_line(self, fold: Fold) -> Text:
-        line = self._start(fold, fold.intents[0]).append("  ".join(filter(None, (fold.size, fold.retries))))
+        first = fold.intents[0]
+        line = self._start(fold, first).append("  ".join(filter(None, (fold.size, fold.retries, wait_text(first)))))
         return line.append(f"  {cut(fold.method)}" if fold.method else "", QUIET)
 
     def line(self, intent: Intent) -> Text:
@@ -257,8 +263,13 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
 
 
 def due_text(intent: Intent) -> str:
-    """Describe an intent's `next_attempt_time`."""
-    return f"{due_label(intent)} {instant(intent.next_attempt_time)}"
+    """Describe an intent's `next_attempt_time`. For a call that waits for a slot, that is only its place in line."""
+    return wait_text(intent) or f"{due_label(intent)} {instant(intent.next_attempt_time)}"
+
+
+def wait_text(waiter: Saga | Intent) -> str:
+    """Describe a wait for a slot. Return "" if there is none."""
+    return f"waits for {cut(waiter.waits_for, 256)}" if waiter.waits_for else ""
 
 
 def _attempt_cells(saga: Saga, attempt: Attempt) -> list[str]:

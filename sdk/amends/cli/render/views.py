@@ -32,6 +32,7 @@ from amends.cli.render.show import (
     saga_state,
     saga_tree,
     state_text,
+    wait_text,
 )
 from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
 
@@ -165,7 +166,7 @@ class SagaDetail:
 
 
 def _bars(saga: Saga, summary: Summary, output: Console) -> Drawing | None:
-    """Return None if the saga has no intents, because it is new or was purged."""
+    """Return None if the saga has no intents, because it is new, queued or purged."""
     if not saga.intents:
         return None
     width = min(output.width, MAX_WIDTH) if output.is_terminal else WIDTH_IN_A_PIPE
@@ -186,6 +187,7 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
             continue
         earlier = intents.get((row.step, row.direction), Intent())
         has_changed = (earlier.state, earlier.attempt_count) != (row.state, row.attempt_count)
+        has_changed |= bool(row.waits_for) and not earlier.waits_for
         has_changed |= awaits_child(row) and earlier.last_error != row.last_error
         if has_changed and (row.step in summary.expanded or _is_news(saga, earlier, row)):
             yield _call(row)
@@ -211,7 +213,7 @@ def _is_news(saga: Saga, earlier: Intent, intent: Intent) -> bool:
 def _fold(fold: Fold) -> Text:
     first = fold.intents[0]
     line = Text.assemble((cut(fold.name), "bold"), f"  {enum_word(Direction.DESCRIPTOR, first.direction).lower()}  ")
-    line.append_text(state_text(intent_state(first))).append(f"  {fold.size}")
+    line.append_text(state_text(intent_state(first))).append(f"  {fold.size}  {wait_text(first)}".rstrip())
     return _line(max((each.update_time for each in fold.intents), key=micros), line)
 
 
@@ -247,4 +249,6 @@ def _state(saga: Saga) -> Text:
         line.append(f"  {age(saga)}")
     elif saga.HasField("failure"):
         line.append(f"  {cut(saga.failure.step, LONGEST_NAME)} {cut(saga.failure.reason, LONGEST_NAME)}".rstrip())
+    elif saga.waits_for and not saga.intents:
+        line.append(f"  {wait_text(saga)}", BUSY)
     return _line(saga.update_time, line)
