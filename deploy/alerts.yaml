@@ -216,7 +216,7 @@ groups:
           severity: page
         annotations:
           summary: "a saga that is due has waited for {{ $value | humanizeDuration }}"
-          description: The coordinator or a participant is overloaded.
+          description: The coordinator is overloaded.
           runbook: docs/guides/alerts.md#amendsduelag
 
       # Three times AMENDS_SWEEP_INTERVAL_S, which is 1 by default.

@@ -163,7 +163,7 @@ tests:
           - exp_labels: {severity: page, job: shop}
             exp_annotations:
               summary: a saga that is due has waited for 31s
-              description: The coordinator or a participant is overloaded.
+              description: The coordinator is overloaded.
               runbook: docs/guides/alerts.md#amendsduelag
       - alertname: AmendsDueLag
         eval_time: 4m

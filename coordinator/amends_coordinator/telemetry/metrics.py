@@ -216,7 +216,11 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
         (names.METRIC_STALLED_OLDEST_AGE, "Longest time without progress during retries, or 0.", gauges.oldest_stalled),
         (names.METRIC_DEAD_LETTER_OLDEST_AGE, "Age of the oldest open dead letter, or 0.", gauges.oldest_dead_letter),
         (names.METRIC_COMPENSATING_OLDEST_AGE, "Age of the oldest active rollback, or 0.", gauges.oldest_compensating),
-        (names.METRIC_DUE_LAG, "Delay of the most overdue unclaimed saga, or 0.", gauges.due_lag),
+        (
+            names.METRIC_DUE_LAG,
+            "Delay of the most overdue unclaimed saga, or 0. Queued sagas do not count.",
+            gauges.due_lag,
+        ),
         (names.METRIC_LAST_PASS_AGE, "Time since the last sweep ended.", gauges.last_pass_age),
     ):
         gauge(name, "s", description, "", read)

@@ -28,6 +28,7 @@ BOUND = timedelta(seconds=60)
 NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="no")
 SILENT = Reply(code=grpc.StatusCode.DEADLINE_EXCEEDED)
 NOTHING_THERE = Reply(code=grpc.StatusCode.NOT_FOUND)
+FULL = Reply(code=grpc.StatusCode.RESOURCE_EXHAUSTED, trailers=(("amends-executed", "no"), ("amends-full", "steps")))
 SOON = Retry(
     initial_delay=timedelta(milliseconds=5),
     maximum_delay=timedelta(milliseconds=5),

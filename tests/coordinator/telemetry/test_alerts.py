@@ -23,6 +23,7 @@ import pytest
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.metrics import OUTCOMES
+from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.queries import (
     ALERTS,
     ALERTS_TEST,
@@ -32,9 +33,10 @@ from tests.coordinator.telemetry.queries import (
     dashboard_queries,
     query_terms,
 )
-from tests.coordinator.telemetry.scenario import STUCK, AlertScenario, alert_scenario
+from tests.coordinator.telemetry.scenario import FULL, STUCK, AlertScenario, alert_scenario
 from tests.coordinator.telemetry.scrape import Samples, scrape, value
 from tests.support.processes import free_port, spawn_async
+from tests.support.scenarios.sagas import steps
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
@@ -124,6 +126,8 @@ async def page_with_everything(port: int) -> Samples:
 
 async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> None:
     async with alert_scenario(tmp_path) as scene:
+        scene.participant.plan["queued/action"] = [FULL]
+        await scene.coordinator.client.start(steps("queued"), ScenarioInput())
         page = await page_with_everything(scene.metrics_port)
     queries = [*dashboard_queries(), *(alert.expression for alert in alerts(ALERTS.read_text("utf-8")))]
     assert {query: found for query in queries if (found := [*faults(query, page)])} == {}

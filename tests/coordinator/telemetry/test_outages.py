@@ -14,6 +14,7 @@ from pathlib import Path
 import grpc
 import psycopg
 import pytest
+from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from amends import Retry, Saga, SagaClient, is_one_of
@@ -29,9 +30,10 @@ from amends_coordinator.settings import Settings
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput
 from tests.coordinator.telemetry.evaluation import MINUTES, as_series, evaluate, fired, needs_promtool, observe
 from tests.coordinator.telemetry.queries import dashboard_queries
-from tests.coordinator.telemetry.scenario import NO, alert_scenario
+from tests.coordinator.telemetry.scenario import FULL, NO, alert_scenario
 from tests.coordinator.telemetry.scrape import scrape, value
 from tests.support.processes import free_port
+from tests.support.scenarios.backlog import BACKLOG, METHOD, backlog
 from tests.support.scenarios.coordinator import InProcessCoordinator, announcement, in_process_coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo, steps
@@ -160,6 +162,33 @@ async def test_failing_participant(tmp_path, fault, style):
             await node.start()
         else:
             node.repeat(node.drive)
+        assert "AmendsSagaStalled" in await node.alerts("saga_stalled_oldest_age_seconds")
+
+
+async def test_backlog_is_counted_and_logged_but_fires_nothing(tmp_path):
+    with capture_logs() as logs:
+        async with backlog(tmp_path, prometheus_port=(port := free_port()), **QUICK):
+            queued = "amends_saga_queued", frozenset({("method", METHOD)})
+            async with asyncio.timeout(30):
+                while (page := await scrape(port)).get(queued) != BACKLOG:
+                    await pause()
+            series = await observe(port)
+    assert value(page, "amends_saga_stalled_oldest_age_seconds") == value(page, "amends_due_lag_seconds") == 0
+    assert await fired(tmp_path, series) <= {"AmendsLedgerSlow"}
+    assert [each["method"] for each in logs if each["event"] == "calls wait for a slot"] == [METHOD]
+
+
+@pytest.mark.parametrize("fault", ["hung", "dead"])
+async def test_backlog_behind_a_failing_participant(tmp_path, fault):
+    async with running(tmp_path) as node:
+        node.participant.plan["a/action"] = [FULL]
+        for _ in range(40):
+            await node.start(steps("a", retry=FOR_EVER, timeout=DAY, attempt_timeout=timedelta(seconds=1)))
+        await node.positive("saga_queued")
+        if fault == "hung":
+            node.participant.plan["a/action"] = [Reply(until=asyncio.Event())]
+        else:
+            await node.coordinator.announce("steps", f"127.0.0.1:{free_port()}")
         assert "AmendsSagaStalled" in await node.alerts("saga_stalled_oldest_age_seconds")
 
 
