@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_RETRY_DELAY_US = 3_600_000_000
+MIN_RATE = 1e-6
+"""About one call in twelve days."""
 EPOCH = datetime.fromtimestamp(0, UTC)
 SUCCEEDED = Outcome.SUCCEEDED
 
@@ -262,9 +264,9 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
 
 
 def _rate(text: str | bytes) -> float:
-    """Return 0 for anything but a rate that allows a call at least once in `MAX_RETRY_DELAY_US`."""
+    """Return 0 for anything but a plausible rate."""
     with suppress(ValueError):
-        if 1e6 / MAX_RETRY_DELAY_US <= (rate := float(text)) < math.inf:
+        if MIN_RATE <= (rate := float(text)) < math.inf:
             return rate
     return 0.0
 

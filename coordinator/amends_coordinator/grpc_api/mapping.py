@@ -117,7 +117,7 @@ def write_summary(
     if stored.purged is not None:
         message.purged = True
     if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
-        message.waits_for = stored.waits_for.name
+        message.waits_for = stored.waits_for.name.partition(" (")[0]  # without the notes on its quota
     if saga.links is not None and (parent := saga.links.parent) is not None:
         message.parent_saga_id, message.parent_step = parent.saga_id, parent.step
     if saga.metadata:

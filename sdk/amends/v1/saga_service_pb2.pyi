@@ -533,7 +533,7 @@ class ListSagasRequest(_message.Message):
     @_builtins.property
     def stalled_for(self) -> _duration_pb2.Duration:
         """Only sagas with pending work and no progress (`Saga.progress_time`) for at least this long. A sleep counts
-        as progress until `Saga.sleep_end_time`. Optional.
+        as progress until `Saga.sleep_end_time`, and so does a first attempt's wait for a slot. Optional.
         """
 
     def __init__(

@@ -51,7 +51,7 @@ async def route(sender, order, live, *, gone=(), receipt=None, is_upgraded=False
     resolved = resolve(code.saga.definition())
     definition = CompiledDefinition(resolved, Schema(resolved.descriptors), ledger_name="")
     given = {"step": "charge", "direction": direction, "method": f"{SERVICE}/{name}", "participant": "till"}
-    request = CallRequest(**dict.fromkeys(CallRequest.__struct_fields__, ()) | given)
+    request = CallRequest(**dict.fromkeys(CallRequest.__struct_fields__, ()) | given | {"code_versions": None})
     router = VersionRouter(registry, has_embedded_peers=False)
     request, answer = router.route(request, message.SerializeToString(), definition)
     instances = capable_instances(registry.instances(service=SERVICE, participant="till"), request.code_versions)

@@ -259,6 +259,34 @@ async def test_saga_behind_the_head_has_not_passed_its_point_of_no_return(cluste
         await node.engine.commands.abort(ids[0], ACTOR)
 
 
+@pytest.mark.parametrize("saga", [mail(), sale(then_mail=True)], ids=["first step", "later step"])
+@in_cluster
+async def test_run_now_keeps_a_sagas_place_in_line(cluster, saga):
+    room = Mailroom(0)
+    node = await room.join(cluster)
+    ids = await start(node, saga, 3 * HEAD)
+    for saga_id in (ids[1], ids[2 * HEAD]):
+        await node.engine.commands.run_now(saga_id, ACTOR)
+    await asyncio.sleep(1)
+    room.capacity = 1
+    await asyncio.sleep(len(ids) + 1)
+    assert room.received == ids
+
+
+@in_cluster
+async def test_attempt_after_a_long_wait_has_its_whole_timeout_within_the_sagas(cluster):
+    room, saga = Mailroom(0), Saga("late", input=Letter, timeout=62 * SECOND)
+    saga.step("send", send(Letter()), timeout=5 * SECOND).compensated_by(recall(Letter()), by_key=True)
+    node = await room.join(cluster)
+    await start(node, mail(timeout=62 * SECOND), prefix="pivot")
+    await start(node, saga, prefix="step")
+    await asyncio.sleep(60)
+    room.capacity = 2
+    await asyncio.sleep(0.5)
+    now = node.engine._context.clock.now()
+    assert [round((call.deadline_time - now) / 1e6) for call in node.participants.calls] == [5, 1]
+
+
 @in_cluster
 async def test_fan_outs_wait_without_attempts_and_share_their_line(cluster):
     saga = Saga("copies", input=Letter, timeout=DAY)

@@ -296,10 +296,10 @@ _non_response_fields = attrgetter(
 _outcome_fields = attrgetter(
     "state", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals", "spent_us", "unsent_us",
     "response", "last_error", "last_code", "key_forced", "resolution", "resolved_by",
-    "error_metadata", "spent_attempts",
+    "error_metadata", "spent_attempts", "waits_for",
 )  # fmt: skip
 _INITIAL_OUTCOME = (
-    IntentState.PENDING, 1, NONE_LEFT_OUT, None, False, 0, 0, 0, None, "", "", False, None, "", (), 0,
+    IntentState.PENDING, 1, NONE_LEFT_OUT, None, False, 0, 0, 0, None, "", "", False, None, "", (), 0, "",
 )  # fmt: skip
 
 
