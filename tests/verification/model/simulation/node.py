@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import math
 from contextlib import suppress
 from functools import partial
 
@@ -12,13 +13,14 @@ from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NodeFencedError
-from amends_coordinator.ports.participants import NO_SLOT
+from amends_coordinator.ports.participants import Full, Line, Slot
 from amends_coordinator.rehearsal import RehearsedIds
 from tests.support.engine.rig import Directory, Telemetry
 from tests.verification.model.simulation.scheduler import Process
 from tests.verification.model.simulation.workload import Workload
 
 MEMORY_LIMITS = ({"max_running_sagas": 6}, {"max_running_bytes": 16_000}, {})
+SLOT_LIMITS = (1, 3, math.inf)
 LEASE_S = 6.0
 
 
@@ -49,7 +51,7 @@ class RemoteLedger:
                 raise LedgerUnavailableError("the database is unreachable")
             result = await operation(*args, **kwargs)
             if name in ("start", "append", "append_command"):
-                world.check_write(node.id, args[0].saga.id)
+                world.check_write(node, args[0].saga.id)
             elif name == "fence" and result:
                 suspect = args[0].node_id
                 world.record("fence", f"{node.id} fenced {suspect}")
@@ -58,12 +60,28 @@ class RemoteLedger:
             if name in ("open", "close") or not world.chance(0.03):
                 return result
             world.record("lost_reply", f"{node.id} {name}")
+            if name in ("start", "append"):
+                world.lost_writes.add((node.id, args[0].saga.id))
             if world.chance(0.5):  # The SQL writer resends until its retry timeout.
                 raise LedgerUnavailableError("the reply was lost")
 
 
+class NodeSlot(Slot):
+    node: object
+    line: Line
+
+    def release(self):
+        if self in self.node.slots:
+            self.node.slots.remove(self)
+            self.node.demand.serve(self.line.participant)
+
+
 class Node(Process):
-    """One incarnation. It is also its engine's local clock and its `Participants` port."""
+    """One incarnation. It is also its engine's local clock and its `Participants` port.
+
+    Attributes:
+        slots: Those that the engine has reserved and not released.
+    """
 
     def __init__(self, world, node_id):
         super().__init__()
@@ -72,6 +90,7 @@ class Node(Process):
         self.exited = asyncio.Event()
         self.partitioned_until_s = 0.0
         self.clock_offset_s = world.random.uniform(-7_200, 7_200)
+        self.slots, self.demand, self._slot_limit = [], None, world.random.choice(SLOT_LIMITS)
         self.elapsed_s, self.fraction = world.time, world.random.random
         self.ledger, self.telemetry = RemoteLedger(world, self), Telemetry()
         self.engine = Engine(
@@ -91,18 +110,36 @@ class Node(Process):
         return self._world.instant(self.clock_offset_s)
 
     async def call(self, request):
-        self._world.check_call(self.id, request)
+        self._world.check_call(self, request)
         reply = self._world.network.spawn(self._world.deliver(request))
         await asyncio.wait([reply], timeout=request.timeout_us / 1e6)
-        return (
-            reply.result() if reply.done() else AttemptResult(outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED")
-        )
+        if not reply.done():
+            return AttemptResult(outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED")
+        if reply.result().full_limit:
+            self._world.note_turn_away(self.id, request)
+        return reply.result()
 
     def reserve(self, line, waited_s):
-        return NO_SLOT
+        is_full = len(self.slots) >= self._slot_limit
+        if not (is_full or self._world.chance(0.1)):
+            self.slots.append(NodeSlot(self, line))
+            return self.slots[-1]
+        if waited_s is None:
+            self._world.record("no_slot", f"{self.id} {line.method}")
+        return Full("a slot") if is_full else Full("a rate", delay_s=0.1, is_rate=True)
 
     def attach(self, demand):
-        pass
+        self.demand = demand
+
+    def leaks(self):
+        """Return the names of the things that this node still holds for calls."""
+        context = self.engine._context
+        held = {
+            "slots": self.slots,
+            "tickets": context.lines._lines,
+            "quota places": context.quotas.saga_count or any(each.held for each in context.quotas._quotas.values()),
+        }
+        return [name for name, found in held.items() if found]
 
     def exit(self):
         """End the process at once, as SIGKILL does."""

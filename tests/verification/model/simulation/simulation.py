@@ -55,7 +55,8 @@ class Simulation:
             await asyncio.gather(asyncio.sleep(FAULTY_S), *(self._inject() for _ in range(FAULT_COUNT)))
             world.faulty = False
             await asyncio.wait(clients.values(), timeout=RECOVERY_S)
-            self._check_nodes()
+            await asyncio.sleep(LEASE_S)  # A node may take this long to notice that a saga is no longer its own.
+            self._check_nodes(is_idle=all(client.done() for client in clients.values()))
             for supervisor in supervisors:
                 supervisor.cancel()
             for node in self.nodes:
@@ -171,8 +172,10 @@ class Simulation:
         await self._request(lambda engine: engine.clients.submit(saga_id, Commit(1, Workload().commit_steps)))
         return True
 
-    def _check_nodes(self):
+    def _check_nodes(self, *, is_idle):
         for node in self.nodes:
+            if is_idle and node.serving:
+                self.world.require(not node.leaks(), f"S13: every saga has ended, and {node.id} holds {node.leaks()}")
             for error in node.telemetry.failures:
                 self.world.require(
                     isinstance(error, LedgerUnavailableError), f"a driver of {node.id} failed: {error!r}"
@@ -187,6 +190,7 @@ class Simulation:
         world.require(seen is saga.state, f"S11: the client saw {saga_id} {seen}, but it is {saga.state}")
         world.require(saga.state is expected, f"S10, S12: {saga_id} is {saga.state}, not {expected}: {saga.failure}")
         world.require(not saga.dead_letters and not saga.unproven, f"{saga_id} is unproven or has a dead letter")
+        world.check_attempts(saga)
         allowed = [(1, 0)] if saga.state is SagaState.COMMITTED else [(0, 0), (1, 1)]
         for step in STEPS:
             done, undone = (world.effects[saga_id, step, each] for each in (Direction.ACTION, Direction.COMPENSATION))

@@ -8,22 +8,24 @@ import random
 from collections import Counter
 
 from amends_coordinator.core.model.answer import AttemptResult, classify
-from amends_coordinator.core.model.states import Direction
+from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.timelines.stores import BarrierStore, Code, ReceivedCall, Result
 from tests.verification.model.simulation.scheduler import Process
 
 EPOCH_S = 1_800_000_000
 LATEST_REQUEST_S = 20
+TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
 
 
 class World:
     """One seed's state outside the nodes.
 
     Attributes:
-        faulty: Whether replies may be lost and requests delayed.
+        faulty: Whether replies may be lost, requests delayed and calls turned away.
         refused: The (saga id, step) pairs that the participant rejects.
         effects: How often each (saga id, step, direction) took effect.
+        lost_writes: The (node id, saga id) pairs of writes whose reply was lost.
     """
 
     def __init__(self, seed, *, fencing):
@@ -34,11 +36,12 @@ class World:
         self.outage_until_s = self.clock_offset_s = 0.0
         self.store = MemoryStore(shared=True, clock=lambda: self.instant(self.clock_offset_s))
         self.network = Process()
-        self.refused, self.disturbed_nodes = set(), set()
+        self.refused, self.disturbed_nodes, self.lost_writes = set(), set(), set()
         self.effects, self.counts = Counter(), Counter()
         self.trace, self.violations = [], []
         self._barrier = BarrierStore()
         self._attempts, self._requests, self._end_states = set(), {}, {}
+        self._in_flight, self._sent = {}, set()
 
     def instant(self, offset_s):
         return round((EPOCH_S + self.time() + offset_s) * 1e6)
@@ -55,22 +58,44 @@ class World:
             self.record("VIOLATION", violation)
             self.violations.append(violation)
 
-    def check_write(self, node_id, saga_id):
-        saga = self.store.records[saga_id].stored.saga
+    def check_write(self, node, saga_id):
+        node_id, saga = node.id, self.store.records[saga_id].stored.saga
         self.record("write", f"{node_id} {saga_id} {saga.state}")
         self.require(not self.store.nodes[node_id].fenced, f"S7: fenced node {node_id} wrote {saga_id}")
         self.require(self._end_states.get(saga_id, saga.state) is saga.state, f"S8: {saga_id} changed after its end")
         if saga.state.ended:
             self._end_states[saga_id] = saga.state
+        slots = Counter(slot.line.method for slot in node.slots)
+        in_flight = {(call.key, call.method, call.attempt) for call in saga.intents if call.in_flight}
+        new = Counter(method for _, method, _ in in_flight - self._in_flight.get(saga_id, set()))
+        self.require(new <= slots, f"S13: {node_id} recorded an attempt of {saga_id} without a slot")
+        self._in_flight[saga_id] = in_flight
 
-    def check_call(self, node_id, request):
-        attempt = f"{request.key}#{request.attempt}"
+    def check_attempts(self, saga):
+        """Only a fault between an attempt's write and its call leaves an unsent attempt in the history."""
+        for call in saga.intents:
+            for each in call.attempts:
+                name = f"{saga.id} {call.key} #{each.number}"
+                has_cause = each.node in self.disturbed_nodes or (each.node, saga.id) in self.lost_writes
+                was_sent = (saga.id, call.key, each.number, each.node) in self._sent
+                self.require(was_sent or has_cause, f"S13: {name} is {each.outcome}, and was never sent")
+                self.require(each.status_code != TURNED_AWAY.status_code, f"S13: {name} was turned away, and is kept")
+
+    def note_turn_away(self, node_id, request):
+        """The attempt did not run, so its number may be used again."""
+        self.record("turn_away", f"{node_id} {request.key}#{request.attempt}")
+        self._attempts.discard(f"{request.key}#{request.attempt}")
+
+    def check_call(self, node, request):
+        node_id, attempt = node.id, f"{request.key}#{request.attempt}"
         self.record("call", f"{node_id} {attempt}")
         saga = self.store.records[request.saga_id].stored.saga
         intent = saga.intent(request.step, request.direction)
         self.require(intent and intent.attempt >= request.attempt, f"S1: {attempt} has no durable intent")
         self.require(attempt not in self._attempts, f"S1: {attempt} was sent twice")
         self._attempts.add(attempt)
+        self._sent.add((saga.id, intent.key, request.attempt, node_id))
+        self.require(request.slot in node.slots, f"S13: {attempt} was sent without a slot")
         sent = (request.key, request.request)
         first = self._requests.setdefault((saga.id, request.step, request.direction), sent)
         self.require(sent == first, f"S2: {attempt} differs from the first attempt")
@@ -82,6 +107,8 @@ class World:
         """Carry a call to the participant. Only first attempts miss their deadline, so no retry budget runs out."""
         is_late = request.attempt == 1 and self.chance(0.05)
         await asyncio.sleep(self.random.uniform(0, LATEST_REQUEST_S if is_late else 0.5))
+        if self.chance(0.1):
+            return TURNED_AWAY
         call = ReceivedCall(
             key=request.key,
             action_key=request.action_key or "",
