@@ -6,6 +6,9 @@ call, it gets no attempt and no wake-up.
 
 The core announces every call that is ready. If the engine has no slot for one, the attempt is taken back before the
 decision is written. An attempt that its participant turns away is taken back too, because it did not run.
+
+Two marks on the saga stay when an attempt is taken back, as they do when a participant is unreachable: the point of no
+return, and `unproven` for a retry that could duplicate an earlier unknown attempt.
 """
 
 from __future__ import annotations

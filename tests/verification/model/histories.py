@@ -69,7 +69,9 @@ class History:
                 yield cause, decision
 
     def _decide(self, event):
-        variants = inputs.with_failed_bindings(decide(self.saga, event), event, Scenario(shape="", bindings=True))
+        variants = inputs.with_failed_bindings(
+            self.saga, decide(self.saga, event), event, Scenario(shape="", bindings=True)
+        )
         decision = next(variants)
         if self._rng.random() < 0.02:
             decision = next(variants, decision)

@@ -40,13 +40,14 @@ SLICE = (
     ClientScenario("EC", 1, FailurePolicy.HALT),
     ClientScenario("CCC", 0),
     ClientScenario("L", 3),
+    ClientScenario("L", 1, queues=True),
 )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SLICE, ids=str)
 def test_no_interleaving_breaks_a_promise(scenario):
-    """S3 to S6, S8 to S12, L1."""
+    """S3 to S6, S8 to S13, L1."""
     findings = explore_client(scenario)
     assert not findings.broken, findings.broken[0]
     assert findings.states > 200

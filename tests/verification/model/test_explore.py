@@ -23,7 +23,7 @@ MIXED = 24
 def test_no_interleaving_of_the_sample_breaks_a_promise(
     scenario: Scenario, record_property: Callable[[str, object], None]
 ) -> None:
-    """S1 to S6, S8 to S12, L1."""
+    """S1 to S6, S8 to S13, L1."""
     findings = explore(scenario)
     assert not findings.broken, "\n\n".join(findings.broken)
     record_property("explored_states", findings.states)
@@ -33,7 +33,7 @@ def test_no_interleaving_of_the_sample_breaks_a_promise(
 @pytest.mark.parametrize("shard", range(SHARDS))
 @pytest.mark.exhaustive
 def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[[str, object], None]) -> None:
-    """S1 to S6, S8 to S12, L1."""
+    """S1 to S6, S8 to S13, L1."""
     states = 0
     for scenario in SLICE[shard::SHARDS]:
         findings = explore(scenario)
@@ -45,7 +45,7 @@ def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[
 
 @pytest.mark.slow
 def test_no_walk_breaks_a_promise() -> None:
-    """S1 to S6, S8 to S12, L1: steps with different options, and every operator command."""
+    """S1 to S6, S8 to S13, L1: steps with different options, and every operator command."""
     for seed in range(MIXED):
         scenario, findings = random_walks(seed, walks=5)
         assert not findings.broken, "\n\n".join((f"mixed {seed}: {scenario}", *findings.broken))

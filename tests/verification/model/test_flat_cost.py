@@ -13,10 +13,11 @@ from amends_coordinator.core.model.client import AddedStep, AddStep, ClientPlan,
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
 from amends_coordinator.core.model.states import FailurePolicy, StepKind
 from amends_coordinator.core.outages import waits_only_for_calls
-from amends_coordinator.engine.execution.quotas import pending_quota_names
+from amends_coordinator.engine.execution.quota_keys import pending_keys
 from amends_coordinator.ledger.sql.encode import write_rows
 from amends_coordinator.ports.ledger import Write
 from tests.support.core.sagas import SECOND, at, child, retry, saga_of, saga_with, step, undone_by_child
+from tests.support.engine.rig import Directory
 from tests.support.work import counting_lines
 from tests.verification.model.answers import NOT_SENT, OK, REFUSED, UNKNOWN
 from tests.verification.model.explore.child import COMMITTED, LINK, PAST, RUNNING, Child, result_of
@@ -40,7 +41,7 @@ class Run:
         records, self.saga = decision.records, decision.saga
         write = Write(saga=self.saga, seen_version=1, intents=records.intents, dead_letters=records.dead_letters)
         write_rows(write, "batch", str, before)
-        pending_quota_names(self.saga)
+        pending_keys(self.saga, Directory(), False)
         waits_only_for_calls(self.saga)
         self._calls += records.announced
         self.waiting |= {each.key: each for each in records.intents if each.is_child and each.state == "WAITING"}

@@ -40,6 +40,7 @@ from tests.verification.model.explore.deliveries import DeliveryScenario, explor
 from tests.verification.model.explore.explorer import Explorer, explore
 from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
 from tests.verification.model.explore.parents import explore_parent
+from tests.verification.model.explore.queueing import wake_time
 from tests.verification.model.explore.shapes import Scenario
 from tests.verification.model.test_client_driven import CLIENT_RULES
 from tests.verification.model.test_restored_clients import RESTORE_RULES
@@ -119,11 +120,18 @@ def _resume_without_correction(saga, _, at, resume=restore.resume_paused):
     return resume(saga, at.now, at)
 
 
+def _whenever_unanswered(answer):
+    return answer.outcome in (Outcome.NOT_SENT, Outcome.UNKNOWN)
+
+
 CALM = Scenario(shape="C-C", outages=False, crashes=False, timeouts=False)
 ALONE = Scenario(shape="C", guarantee=KEY)
 DECLINES = Scenario(shape="C", declines=True, released=True, outages=False)
 ADDED = replace(ALONE, redeploys=True, outages=False)
+QUEUED = replace(CALM, shape="C", lookup=False, queues=True)
 WITHOUT = (
+    Without("was_turned_away", _never, QUEUED, "S13"),
+    Without("was_turned_away", _whenever_unanswered, QUEUED, "S2"),
     Without("sleep_has_ended", _always, Scenario(shape="S"), "S3"),
     Without("is_open", _whatever_attempt, Scenario(shape="C", rounds=2), "S2"),
     Without("is_proof", _every_refusal, replace(ALONE, rounds=2), "S4"),
@@ -176,7 +184,7 @@ WITHOUT = (
 @pytest.mark.parametrize("without", WITHOUT, ids=lambda row: row.guard)
 @pytest.mark.slow
 def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S2, S3, S4, S5, S6, S8, S12, L1."""
+    """S2, S3, S4, S5, S6, S8, S12, S13, L1."""
     monkeypatch.setattr(guards, without.guard, without.wrong)
     broken = Explorer(without.scenario, max_states=60_000, wanted=without.promise).explore().broken
     promises = {trace.partition(":")[0] for trace in broken}
@@ -186,7 +194,7 @@ def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pyt
 @pytest.mark.parametrize("scenario", {row.scenario: None for row in WITHOUT}, ids=str)
 @pytest.mark.slow
 def test_nothing_is_found_with_all_guards(scenario: Scenario) -> None:
-    """S1 to S6, S8, S10 to S12, L1: the control for the test above."""
+    """S1 to S6, S8, S10 to S13, L1: the control for the test above."""
     found = explore(scenario, max_states=3_000).broken
     assert [trace for trace in found if not trace.startswith("more than")] == []
 
@@ -209,6 +217,29 @@ def _as_a_length(draft, sleep):
 
 def _at_most_a_second(draft, sleep, length_us=flow._length_us):
     return min(length_us(draft, sleep), 1_000_000)
+
+
+def _keep_the_attempt(_, call, __):
+    return call
+
+
+def _retry_queued_calls_too(draft, retry=forward.retry_due_calls):
+    at, draft.at = draft.at, structs.replace(draft.at, queued={})
+    retry(draft)
+    draft.at = at
+
+
+def _due_only_when_woken(draft, finish=decide._with_wake_up):
+    decision = finish(draft)
+    return structs.replace(decision, saga=structs.replace(decision.saga, due_time=wake_time(decision)))
+
+
+def _wake_queued_calls_too(draft, retries):
+    return [call.next_attempt_time for call in draft.rows(retries)][:1]
+
+
+def _take_back_the_doubt_too(draft, call, place, take_back=decide.take_back):
+    return draft.put(take_back(draft, call, place), unsettled=False)
 
 
 REPLAYED = replace(CALM, shape="C", guarantee=KEY, lookup=False, replays=True)
@@ -246,7 +277,13 @@ PLANTED = (
     (decide, "clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
     (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),
     (operate, "_require_predecessors", _nothing, STOPPED, "S3"),
-    (decide, "_withdraw_attempts", _nothing, UNBUILT, "S6"),
+    (decide, "take_back", _keep_the_attempt, UNBUILT, "S6"),
+    (decide, "take_back", _keep_the_attempt, QUEUED, "S13"),
+    (decide, "take_back", _take_back_the_doubt_too, replace(QUEUED, rounds=2), "S13"),
+    (forward, "retry_due_calls", _retry_queued_calls_too, QUEUED, "S13"),
+    (decide, "_with_wake_up", _due_only_when_woken, QUEUED, "L1"),
+    (decide, "_first_retry_time", _wake_queued_calls_too, QUEUED, "L1"),
+    (decide, "stop_pending", _nothing, QUEUED, "S6"),
     (decide, "_give_up_expired", _nothing, replace(ALONE, shape="(C|C)", window=True, rounds=2), "S2"),
 )
 
@@ -261,7 +298,7 @@ def test_violation_is_found_without_an_ordering_rule(
     promise: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """S2, S3, S5, S6: covers the rules that are not a single predicate."""
+    """S2, S3, S5, S6, S13, L1: covers the rules that are not a single predicate."""
     monkeypatch.setattr(module, name, wrong)
     broken = Explorer(scenario, max_states=60_000, wanted=promise).explore().broken
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"

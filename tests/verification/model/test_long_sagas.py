@@ -65,7 +65,9 @@ class History:
         yield Adopted(at(self.saga.deadline_time))
 
     def apply(self, event, binding=0):
-        variants = list(with_failed_bindings(decide(self.saga, event), event, Scenario(shape="", bindings=True)))
+        variants = list(
+            with_failed_bindings(self.saga, decide(self.saga, event), event, Scenario(shape="", bindings=True))
+        )
         move = Move(self.saga, event, variants[binding % len(variants)])
         if isinstance(event, AttemptEnded):
             self.truths[event.step] = after_answer(self.truths[event.step], event.direction, event.answer)

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
@@ -46,6 +48,13 @@ class ChildKey(NamedTuple):
     needs_operator: bool
 
 
+class AttemptKey(NamedTuple):
+    started: int
+    ended: int | None
+    restored: bool
+    instances: tuple[str, ...]
+
+
 class IntentKey(NamedTuple):
     step: StepName
     direction: Direction
@@ -68,6 +77,8 @@ class IntentKey(NamedTuple):
     restored: bool
     instances: tuple[str, ...]
     child: ChildKey | None
+    waits_for: str
+    earlier: AttemptKey | None = None
 
 
 class SagaKey(NamedTuple):
@@ -86,8 +97,8 @@ class SagaKey(NamedTuple):
     until: int | None
 
 
-def key_of(saga: Saga, now: int) -> SagaKey:
-    """Return a saga's key at time `now`."""
+def key_of(saga: Saga, now: int, *, turn_aways: bool = False) -> SagaKey:
+    """Return a saga's key at time `now`. With `turn_aways`, the attempt before one in flight matters too."""
     running = saga.state is SagaState.RUNNING
     failed = None
     if saga.failure is not None:
@@ -105,6 +116,8 @@ def key_of(saga: Saga, now: int) -> SagaKey:
                 # A lookup that began after the failure has no grace period, so saturation must keep that order.
                 failed = min(failed, _intent_key(saga.plan, intent, now).started)
     intents = [_intent_key(saga.plan, intent, now) for intent in saga.intents]
+    if turn_aways:
+        intents = [_with_earlier(key, saga, now) for key in intents]
     letters = [
         LetterKey(letter.step, letter.direction, letter.reason, letter.closed_time is None)
         for letter in saga.dead_letters
@@ -198,7 +211,16 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         is_open and bool(intent.attempts) and intent.attempts[-1].restored,
         intent.instances,
         _child_key(intent) if intent.child_id else None,
+        intent.waits_for,
     )
+
+
+def _with_earlier(key: IntentKey, saga: Saga, now: int) -> IntentKey:
+    call = saga.intent(key.step, key.direction)
+    if not call.in_flight or call.attempt == 1:
+        return key
+    back = _intent_key(saga.plan, replace(call, attempts=call.attempts[:-1], next_attempt_time=Instant(now)), now)
+    return key._replace(earlier=AttemptKey(back.started, back.ended, back.restored, back.instances))
 
 
 def _child_key(call: Intent) -> ChildKey:
@@ -235,6 +257,9 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         )
         for missing in key.barrier_missing
     )
+    if (earlier := key.earlier) is not None:
+        times = {"start_time": earlier.started, "end_time": earlier.ended}
+        attempts = (replace(attempts[0], **times, restored=earlier.restored, instances=earlier.instances), attempts[-1])
     return Intent(
         step=key.step,
         direction=key.direction,
@@ -244,6 +269,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         attempt=key.attempt,
         attempts=attempts if key.attempt else (),
         next_attempt_time=None if key.waits is None else Instant(key.waits),
+        waits_for=key.waits_for,
         unsettled=key.unsettled,
         refusals=key.refusals,
         spent_us=key.spent_us,

@@ -35,6 +35,7 @@ from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRe
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, OnUnknown, Outcome, Resolution
 from tests.support.core.sagas import SECOND, pivot, read, retriable, retry, saga_of, step
+from tests.verification.model.explore import queueing
 from tests.verification.model.explore.explorer import Findings
 
 IDLE_US, EFFECT_US = 8 * SECOND, 20 * SECOND
@@ -59,16 +60,19 @@ FAILED = (AttemptResult(outcome=Outcome.REJECTED, status_code="NOT_FOUND"), Atte
 class ClientScenario:
     """`shape` has one letter of `STEPS` per step. `faults` bounds the unusual events in one run.
 
-    With `request_ids`, each driver identifies its announcements and reports, as the current SDK does.
+    With `request_ids`, each driver identifies its announcements and reports, as the current SDK does. With `queues`,
+    calls wait for a slot or are turned away any number of times.
     """
 
     shape: str
     faults: int
     policy: FailurePolicy = FailurePolicy.CONTINUE
     request_ids: bool = False
+    queues: bool = False
 
     def __str__(self):
-        return f"client-driven {self.shape} faults={self.faults} {self.policy}{' ids' * self.request_ids}"
+        options = " ids" * self.request_ids + " queues" * self.queues
+        return f"client-driven {self.shape} faults={self.faults} {self.policy}{options}"
 
 
 CLIENT_SCENARIOS = (
@@ -83,6 +87,10 @@ CLIENT_SCENARIOS = (
     ClientScenario("CC", 2),
     ClientScenario("CC", 2, FailurePolicy.HALT),
     ClientScenario("CL", 2),
+    ClientScenario("L", 3, queues=True),
+    ClientScenario("KC", 1, queues=True),
+    ClientScenario("CL", 1, FailurePolicy.HALT, queues=True),
+    ClientScenario("OC", 1, queues=True),
 )
 
 
@@ -93,13 +101,15 @@ class State(NamedTuple):
     depends: frozenset = frozenset()  # pairs of a step and a step that was settled when it was added
     performers: frozenset = frozenset()  # pairs of an effect and a driver that may have performed it
     trace: tuple = ()
+    queue_violations: tuple = ()  # of the decision that led here
 
     def key(self):
         saga, session = self.saga, self.saga.client
         return (
             (saga.state, saga.abort_requested, session.driver, session.committing, self.faults_left, self.depends),
-            saga.due_time and saga.due_time - self.at.now,
+            saga.due_time and max(0, saga.due_time - self.at.now),
             self.performers,
+            frozenset(queueing.queued_calls(saga)),
             frozenset((i.step, a.announcement, a.outcome) for i in saga.intents if i.by_client for a in i.attempts),
             frozenset((i.key, i.state, i.in_flight, i.unsettled, i.response, i.resolution) for i in saga.intents),
             frozenset((each.step, each.reason, each.report) for each in saga.dead_letters if each.closed_time is None),
@@ -135,10 +145,12 @@ def first_state(scenario, *, timeout_us, **changes):
 
 def moves(scenario, state):
     """Yield the event, the sending driver and the next state of each move that the core accepts."""
-    for cost, event, sender in (*_client_moves(scenario, state), *((*move, 0) for move in _other_moves(state))):
+    others = (*_other_moves(state), *(_queue_moves(state) if scenario.queues else ()))
+    for cost, event, sender in (*_client_moves(scenario, state), *((*move, 0) for move in others)):
         if cost <= state.faults_left:
             with suppress(CommandRefusedError):
-                yield event, sender, _note_performer(_apply(state, cost, event), event, sender)
+                for after in _apply(scenario, state, cost, event):
+                    yield event, sender, _note_performer(after, event, sender)
 
 
 def _client_moves(scenario, state):
@@ -227,20 +239,48 @@ def _other_moves(state):
                 )
 
 
-def _apply(state, cost, event):
-    before, trace = state.saga, (*state.trace, event)
+def _queue_moves(state):
+    """Yield the turn-aways, and the later wake-up that the due time of a queued call hides."""
+    saga, at = state.saga, state.at
+    for call in saga.pending:
+        if call.in_flight and call.method:
+            yield 0, AttemptEnded(at, *call.key, call.attempt, queueing.TURNED_AWAY)
+    if queued := queueing.queued_calls(saga):
+        time = queueing.wake_time(decide(saga, queueing.while_queued(Woken(at), queued)))
+        if time is not None and time > at.now:
+            yield 0, Woken(replace(at, now=time))
+
+
+def _apply(scenario, state, cost, event):
+    before = state.saga
     if event == "abort":
-        return state._replace(saga=accept_abort(before, abort_failure("", state.at.now)) or before, trace=trace)
-    is_command = isinstance(event, Terminate | RetryDeadLetter | ResolveDeadLetter)
-    saga = (decide_command if is_command else decide)(before, event).saga
+        saga = accept_abort(before, abort_failure("", state.at.now)) or before
+        yield state._replace(saga=saga, trace=(*state.trace, event), queue_violations=())
+        return
     settled = [name for name in before.plan.added if _is_settled(before, name)]
-    depends = state.depends.union(product(saga.plan.added.keys() - before.plan.added.keys(), settled))
-    return State(saga, event.at, state.faults_left - cost, depends, state.performers, trace)
+    for cause, saga, found in _decisions(scenario, before, event):
+        depends = state.depends.union(product(saga.plan.added.keys() - before.plan.added.keys(), settled))
+        yield State(saga, event.at, state.faults_left - cost, depends, state.performers, (*state.trace, cause), found)
+
+
+def _decisions(scenario, before, event):
+    """Yield the event with the calls that have no slot, the next saga, and the violations of the queue's rules."""
+    if isinstance(event, Terminate | RetryDeadLetter | ResolveDeadLetter):
+        yield event, decide_command(before, event).saga, ()
+    elif not scenario.queues:
+        yield event, decide(before, event).saga, ()
+    else:
+        for cause in queueing.with_turns(before, event):
+            first = decide(before, cause)
+            yield cause, first.saga, tuple(queueing.violations(before, cause, first))
+            for queued, decision in queueing.deferrals(before, cause, first):
+                yield queued, decision.saga, tuple(queueing.violations(before, queued, decision, first))
 
 
 def saga_violations(before, after, event):
     saga, request = after.saga, getattr(event, "request", None)
     commits = saga.client.committing and not before.client.committing
+    yield from after.queue_violations
     if before.state.ended and saga.state is not before.state:
         yield "S8: a final state changed"
     if isinstance(request, AddStep | Commit) and request.driver != before.client.driver:
@@ -301,9 +341,12 @@ def _step_violations(before, after, event):
     for name, plan in saga.plan.by_name.items():
         action, undo, state = saga.intent(name, ACTION), saga.intent(name, UNDO), _undo_state(saga, name)
         is_free = all(_undo_state(saga, later) in passable for later, earlier in after.depends if earlier == name)
-        is_free = is_free and not any(each.in_flight and each.direction is not UNDO for each in saga.intents)
+        is_calling = any(each.in_flight and each.direction is not UNDO for each in saga.intents)
+        is_free = is_free and not is_calling
         if saga.state == "COMPENSATED" and state != "done":
             yield f"S4: {name} was not undone"
+        if undo and undo.in_flight and is_calling and _awaits_first_slot(before.intent(name, UNDO)):
+            yield f"S5: the compensation of {name} took its turn beside an action or lookup"
         if undo and undo.in_flight and before.intent(name, UNDO) is None:
             if not is_free:
                 yield f"S5: {name} was compensated too early"
@@ -315,6 +358,10 @@ def _step_violations(before, after, event):
             was_open = action and action.by_client and before.intent(name, ACTION).in_flight
             if was_open and not action.in_flight and event.at.now < _report_deadline(before, name, event.at):
                 yield f"S5: the effect {name} was given up before its timeout"
+
+
+def _awaits_first_slot(call):
+    return call is not None and call.waits_for and not call.attempt
 
 
 def _report_deadline(saga, name, at):

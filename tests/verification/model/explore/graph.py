@@ -24,7 +24,7 @@ from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.verification.model.answers import OK
-from tests.verification.model.explore import inputs
+from tests.verification.model.explore import inputs, queueing
 from tests.verification.model.explore.canonical import CHILD_ID, OPEN_STATES, SagaKey, key_of, saga_from
 from tests.verification.model.explore.flow import flow_violations
 from tests.verification.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
@@ -215,7 +215,7 @@ class Graph:
         if saga.due_time is None:
             return None
         woken = Woken(moment(max(0, saga.due_time)))
-        return next(iter(self._decided(saga, woken, describe(woken)))).target
+        return next(self._decided(saga, woken, describe(woken))).target
 
     def _all_edges(self, saga: Saga) -> Iterator[Edge]:
         for event in inputs.events(saga, self.scenario):
@@ -226,17 +226,26 @@ class Graph:
             yield from self._commanded(saga, command)
 
     def _decided(self, saga: Saga, event: Event, label: str) -> Iterator[Edge]:
-        self.decisions += 1
-        try:
-            first = decide(saga, event)
-            variants = tuple(inputs.with_failed_bindings(first, event, self.scenario))
-        except Exception as error:  # noqa: BLE001 - whatever the core raises here is the finding
-            self.broken.append((f"core: it raised {type(error).__name__}: {error}", label))
-            return
-        for decision in variants:
-            self._check(Move(saga, event, decision), label, is_command=False)
-            self._decide_again(decision.saga, event, label)
-            yield self._edge(saga, decision, event, label)
+        """Yield an event's transitions. In the first one, every call has a slot and every request can be built."""
+        for cause in queueing.with_turns(saga, event) if self.scenario.queues else (event,):
+            self.decisions += 1
+            try:
+                moves = tuple(self._moves(saga, cause))
+            except Exception as error:  # noqa: BLE001 - whatever the core raises here is the finding
+                self.broken.append((f"core: it raised {type(error).__name__}: {error}", label))
+                return
+            for move in moves:
+                queued = move.cause.at.queued
+                text = label + "".join(f"; {step} {direction.lower()} has no slot" for step, direction in queued)
+                self._check(move, text, is_command=False)
+                self._decide_again(move, text)
+                yield self._edge(saga, move.decision, cause, text)
+
+    def _moves(self, saga: Saga, event: Event) -> Iterator[Move]:
+        for decision in inputs.with_failed_bindings(saga, decide(saga, event), event, self.scenario):
+            yield Move(saga, event, decision)
+            if self.scenario.queues:
+                yield from (Move(saga, *deferred, decision) for deferred in queueing.deferrals(saga, event, decision))
 
     def _commanded(self, saga: Saga, command: Command) -> Iterator[Edge]:
         self.decisions += 1
@@ -257,13 +266,23 @@ class Graph:
     def _check(self, move: Move, label: str, *, is_command: bool) -> None:
         if self.plan.fan_outs:
             decision = replace(move.decision, saga=replace(move.saga, plan=self.plan))
-            move = Move(replace(move.before, plan=self.plan), move.cause, decision)
+            move = Move(replace(move.before, plan=self.plan), move.cause, decision, move.announcing)
+        if self.scenario.queues and not is_command:
+            found = queueing.violations(move.before, move.cause, move.decision, move.announcing)
+            self.broken.extend((violation, label) for violation in found)
         self.broken.extend((violation, label) for violation in flow_violations(move))
         self.broken.extend((violation, label) for violation in violations(move, is_command=is_command))
 
-    def _decide_again(self, saga: Saga, event: Event, label: str) -> None:
-        """An event that is decided twice, after a lost commit acknowledgement, changes nothing."""
-        if isinstance(event, AttemptEnded | Woken):
+    def _decide_again(self, move: Move, label: str) -> None:
+        """An event that is decided twice, after a lost commit acknowledgement, changes nothing.
+
+        A deferred lookup is an exception, because it no longer holds back the compensations. So is a turn-away whose
+        attempt was announced again: that attempt is not yet sent, and is taken back and announced once more.
+        """
+        saga, event = move.saga, move.cause
+        if queueing.is_turn_away(event) and saga.intent(event.step, event.direction).in_flight:
+            return
+        if isinstance(event, AttemptEnded) or (isinstance(event, Woken) and not move.defers_lookup):
             again = decide(saga, event)
             if again.changed:
                 self.broken.append(("S12: the same event counts twice", label))
@@ -379,7 +398,7 @@ class Graph:
         return intent
 
     def _number(self, saga: Saga, now: int) -> int:
-        key = key_of(saga, now)
+        key = key_of(saga, now, turn_aways=self.scenario.queues)
         number = self._numbers.get(key)
         if number is None:
             number = self._numbers[key] = len(self.sagas)

@@ -30,6 +30,7 @@ from amends_coordinator.core.model.events import (
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
+from tests.verification.model.explore import queueing
 from tests.verification.model.explore.canonical import NODE
 from tests.verification.model.explore.shapes import FAR_US, GRACE_US, TICK_US
 
@@ -71,6 +72,22 @@ def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
         yield Adopted(moment(LONG_US))
     if scenario.driver_fails and not _is_at_rest(saga):
         yield DriverFailed(NOW, "")
+    if scenario.queues:
+        yield from _queue_events(saga, scenario)
+
+
+def _queue_events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
+    """Yield the turn-aways, and the later wake-ups that the due time of a queued call hides."""
+    for call in saga.intents:
+        if call.in_flight:
+            for time in answer_times(call, scenario):
+                yield AttemptEnded(moment(time), *call.key, call.attempt, queueing.TURNED_AWAY)
+    if queued := queueing.queued_calls(saga):
+        time = queueing.wake_time(decide(saga, queueing.while_queued(Woken(NOW), queued)))
+        if time is not None and 0 < time < FAR_US:
+            yield Woken(moment(time))
+        if not any(call.in_flight for call in saga.intents):
+            yield Woken(moment(LONG_US))
 
 
 def _is_at_rest(saga: Saga) -> bool:
@@ -118,16 +135,16 @@ def _signals(saga, scenario):
             yield Signal(at=moment(max(0, wait.next_attempt_time)), step=step.name, payload=b"yes")
 
 
-def with_failed_bindings(decision: Decision, event: Event, scenario: Scenario) -> Iterator[Decision]:
-    """Yield the decision, then its variants in which a new request cannot be built."""
+def with_failed_bindings(before: Saga, decision: Decision, event: Event, scenario: Scenario) -> Iterator[Decision]:
+    """Yield the decision, then its variants in which a new request cannot be built. A queued call has its request."""
     yield decision
     if not scenario.bindings:
         return
     for intent in decision.records.announced:
-        if intent.attempt == 1:
+        if intent.attempt == 1 and intent.key not in queueing.queued_calls(before):
             beside = tuple(other.key for other in decision.records.announced if other is not intent)
             second = decide(decision.saga, BindingFailed(event.at, intent.step, intent.direction, "", beside))
-            yield from with_failed_bindings(decision.followed_by(second), event, scenario)
+            yield from with_failed_bindings(before, decision.followed_by(second), event, scenario)
 
 
 def describe(what: Event | Command | str) -> str:
@@ -141,7 +158,7 @@ def describe(what: Event | Command | str) -> str:
         case Adopted():
             return "a restarted node adopts the saga" + (" after a long time" if what.at.now else "")
         case Woken():
-            return "the timer fires"
+            return "the timer fires" + (" after a long time" if what.at.now >= LONG_US else "")
         case RetryDeadLetter():
             return f"an operator retries {what.letter}" + (" by force" if what.forced else "")
         case ResolveDeadLetter():
@@ -161,5 +178,7 @@ def _describe_other(what: Event | Command) -> str:
 
 def _describe_answer(event: AttemptEnded) -> str:
     answer = event.answer
+    if queueing.is_turn_away(event):
+        return "turned away"
     code = f" {answer.status_code}" if answer.status_code else ""
     return f"{answer.outcome}{code}{' and abort' if answer.abort_reason else ''}"

@@ -24,7 +24,12 @@ class RestoredScenario(ClientScenario):
         return f"{super().__str__()} restores"
 
 
-RESTORED_SCENARIOS = (RestoredScenario("C", 2), RestoredScenario("E", 2), RestoredScenario("KC", 1))
+RESTORED_SCENARIOS = (
+    RestoredScenario("C", 2),
+    RestoredScenario("E", 2),
+    RestoredScenario("KC", 1),
+    RestoredScenario("C", 1, queues=True),
+)
 
 
 def explore_restored(scenario):

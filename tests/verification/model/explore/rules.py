@@ -33,6 +33,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
     StepKind,
 )
+from tests.verification.model.explore.queueing import is_turn_away
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -55,11 +56,15 @@ UNDONE = (IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLV
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A decision, with the saga and the event or command that it was made for."""
+    """A decision, with the saga and the event or command that it was made for.
+
+    If calls found no slot, `announcing` is the decision before their attempts were taken back.
+    """
 
     before: Saga
     cause: Event | Command
     decision: Decision
+    announcing: Decision | None = None
 
     @property
     def saga(self) -> Saga:
@@ -69,6 +74,15 @@ class Move:
     def calls(self) -> tuple[Call, ...]:
         effects = self.decision.effects
         return tuple(e for e in effects if isinstance(e, CallAction | CallCompensation | CallLookup))
+
+    @property
+    def defers_lookup(self) -> bool:
+        announced = self.announcing.records.announced if self.announcing else ()
+        return any(call.direction is Direction.LOOKUP and call.key in self.cause.at.queued for call in announced)
+
+    def attempts_kept(self, intent: Intent) -> int:
+        """Return the attempt number of a row of `before`, without an attempt that this move's answer turns away."""
+        return intent.attempt - (is_turn_away(self.cause) and _is_over(self, intent))
 
     @property
     def abandoned(self) -> Iterator[tuple[StepName, Direction]]:
@@ -100,7 +114,7 @@ def intent_first(move: Move) -> Iterator[str]:
             yield f"{call} has no open attempt in its row"
     if announced != {(call.step, DIRECTION_OF[type(call)]) for call in move.calls}:
         yield "the recorded calls differ from the calls made"
-    if move.decision.changed is not (move.saga != move.before):
+    if move.decision.changed is not (move.saga != move.before or move.announcing is not None):
         yield "decision.changed is wrong"
     for intent in move.saga.intents:
         if move.before.intent(*intent.key) != intent and rows.get(intent.key) != intent:
@@ -113,13 +127,13 @@ def one_key(move: Move) -> Iterator[str]:
         yield "two rows have one key"
     for intent in move.before.intents:
         later = move.saga.intent(*intent.key)
-        if later is None or later.attempt < intent.attempt:
+        if later is None or later.attempt < move.attempts_kept(intent):
             yield f"{intent.key} lost its row, or its attempt number decreased"
         elif later.request != intent.request and intent.state is not IntentState.QUEUED:
             yield f"{intent.key} changed its request"
     for call in move.calls:
         before = move.before.intent(call.step, DIRECTION_OF[type(call)])
-        if call.attempt != (1 if before is None else before.attempt + 1):
+        if call.attempt != (1 if before is None else move.attempts_kept(before) + 1):
             yield f"{call} is not the next attempt"
         if before is not None and before.in_flight and not _is_over(move, before):
             yield f"{call} is made while one with the same key is in flight"
@@ -133,12 +147,18 @@ def _is_over(move: Move, intent: Intent) -> bool:
 
 
 def undone_in_order(move: Move) -> Iterator[str]:
-    """A compensation waits for in-flight actions and lookups, and for the compensations of later steps."""
+    """A compensation waits for in-flight actions and lookups, and for the compensations of later steps.
+
+    One that then waits for a slot keeps its place in that order, even if an operator retries a later step's meanwhile.
+    """
     for call in move.calls:
         if not isinstance(call, CallCompensation) or call.attempt > 1:
             continue
         if _awaits_forward_call(move.saga):
             yield f"{call} begins while an action or lookup is in flight"
+        before = move.before.intent(call.step, Direction.COMPENSATION)
+        if before is not None and (before.waits_for or before.in_flight):
+            continue
         yield from (
             f"{call} begins before {later} is out of the way"
             for later in dependents(move.saga, call.step)
@@ -248,7 +268,7 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
         return  # this event only opens a dead letter
     if saga.state is not SagaState.COMPENSATING or saga.plan.failure_policy is FailurePolicy.HALT:
         return
-    if _awaits_forward_call(saga):
+    if _awaits_forward_call(saga) or move.defers_lookup:
         return
     for step in saga.plan.steps:
         action = saga.intent(step.name, Direction.ACTION)
@@ -340,7 +360,8 @@ def never_with_a_forgotten_key(move: Move) -> Iterator[str]:
         window_us = move.saga.plan.by_name[call.step].call(direction).idempotency_window_us
         if before is None or not window_us or before.key_forced or isinstance(call, CallLookup):
             continue
-        if (before.unsettled or before.in_flight) and move.cause.at.now > before.created_time + window_us:
+        may_have_run = before.unsettled or (before.in_flight and move.attempts_kept(before) == before.attempt)
+        if may_have_run and move.cause.at.now > before.created_time + window_us:
             yield f"{call} is made although its key may be forgotten"
 
 
@@ -389,7 +410,7 @@ def unstarted_calls_are_bounded(move: Move) -> Iterator[str]:
     if not (isinstance(cause, AttemptEnded) and cause.answer.outcome is Outcome.NOT_SENT) or cause.at.interrupted:
         return
     before, after = (saga.intent(cause.step, cause.direction) for saga in (move.before, move.saga))
-    if not (before.in_flight and before.attempt == cause.attempt):
+    if not (before.in_flight and before.attempt == cause.attempt) or is_turn_away(cause):
         return
     budget_us = move.saga.plan.by_name[cause.step].call(cause.direction).retry.total_timeout_us
     if not cause.answer.status_code or move.before.state is SagaState.RUNNING:
@@ -507,7 +528,8 @@ def effects_match_changes(move: Move) -> Iterator[str]:
     if tuple(effect.letter for effect in effects if isinstance(effect, Park)) != opened:
         yield "the Park effects differ from the opened dead letters"
     due = [] if saga.due_time is None or isinstance(move.cause, DriverFailed) else [saga.due_time]
-    if [effect.time for effect in effects if isinstance(effect, WakeAt)] != due:
+    is_queued = any(saga.intent(*key).waiting for key in move.cause.at.queued)  # its turn wakes the saga
+    if not is_queued and [effect.time for effect in effects if isinstance(effect, WakeAt)] != due:
         yield "the saga is not woken at its due time"
 
 

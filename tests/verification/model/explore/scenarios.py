@@ -290,14 +290,58 @@ def _restores() -> list[Scenario]:
     ]
 
 
+def _queues() -> list[Scenario]:
+    """Calls that wait for a slot or are turned away, with each kind of step, option and fault."""
+    base = replace(PLAIN, queues=True)
+    calm = replace(base, lookup=False, crashes=False, timeouts=False, aborts=False)
+    found: list[Scenario] = []
+    for shape, guarantee in product("CP", Guarantee):
+        alone = replace(base, shape=shape, guarantee=guarantee)
+        found += [
+            replace(alone, rounds=2),
+            replace(alone, at_most_once=True, lookup=False, operator=True),
+            replace(alone, operator=True, terminate=True, aborts=False, timeouts=False),
+        ]
+    key = replace(calm, shape="C", guarantee=Guarantee.KEY, rounds=2)
+    flow = ("R~", "L", "C?-W", "P-R?", "(O~|W)", "(S|C)", "U-O", "R2~")
+    return [
+        *found,
+        *(replace(base, shape=shape, operator=True, terminate=True, bindings=True) for shape in "RO"),
+        replace(key, shape="P", window=True, operator=True, crashes=True),
+        replace(key, window=True, operator=True, resolves=False),
+        replace(key, lookup=True, settle=True, aborts=True),
+        replace(key, outages=True, try_later=True, follow_up=True, aborts=True),
+        replace(key, clock_faults=True, driver_fails=True),
+        replace(key, guarantee=Guarantee.BARRIER, rolls=True, aborts=True),
+        *(replace(base, shape=shape, lookup=False) for shape in ("C-P", "P-R", *flow)),
+        *(replace(calm, shape=shape, operator=True, terminate=True) for shape in ("C-P", "P-R-R", *flow)),
+        *(replace(calm, shape="C-C", policy=policy, outages=True) for policy in FailurePolicy),
+        *(replace(calm, shape=shape, aborts=True, crashes=True) for shape in ("(C|O)", "(R|R)", "C2")),
+        replace(calm, shape="(C|C)", aborts=True),
+        replace(calm, shape="(C|C)", crashes=True, at_most_once=True),
+        *(replace(calm, shape="C-C", lookup=True, operator=True, policy=policy) for policy in FailurePolicy),
+        replace(calm, shape="C-C", lookup=True, outages=True),
+        *(replace(calm, shape="(C|C)", lookup=True, policy=policy) for policy in FailurePolicy),
+        replace(calm, shape="(C|C)", bindings=True),
+        replace(calm, shape="(C|C)", operator=True, resolves=False, terminate=True),
+        replace(calm, shape="O3~/", outages=True),
+        replace(calm, shape="P", restores=True),
+        replace(calm, shape="C", restores=True, aborts=True),
+        replace(calm, shape="C", restores=True, guarantee=Guarantee.KEY, at_most_once=True, operator=True),
+    ]
+
+
 TIMERS = (*_timers(), *_sleeps_from_data())
 FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
+EVERYTHING += tuple(_queues())
 _FLOW, _BARRIERS = frozenset(FLOW), frozenset(BARRIERS)
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:
     """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
+    if scenario.queues:
+        return scenario.shape in KINDS_ALONE and not (scenario.lookup or scenario.restores or scenario.window)
     if scenario in _FLOW:
         return scenario.shape.count("-") < 2 and not re.search(r"C[23]|P-R2|S\|R", scenario.shape)
     if scenario in _BARRIERS:

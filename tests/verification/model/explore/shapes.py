@@ -95,6 +95,7 @@ class Scenario:
         unannounced: The added barrier is not declared, so the core sees only that the instance is new.
         rolls: The methods declare a barrier, but an instance without it gets some calls until it leaves.
         restores: The ledger is backed up at any moment, and restored at any later one.
+        queues: Calls wait for a slot, or are turned away (see queueing.py).
         attempts: The `maximum_attempts` of every call.
     """
 
@@ -139,6 +140,7 @@ class Scenario:
     unannounced: bool = False
     rolls: bool = False
     restores: bool = False
+    queues: bool = False
     attempts: int = 0
 
     def __str__(self) -> str:

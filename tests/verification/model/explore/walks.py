@@ -47,6 +47,7 @@ def random_scenario(rng: Random) -> Scenario:
         bindings=maybe(0.25),
         elsewhere=maybe(0.2),
         late=True,
+        queues=maybe(0.3),
     )
 
 
