@@ -43,6 +43,7 @@ BUDGETS = ("short", "short", "one_attempt", "two_attempts", "two_refusals")
 READ_FORMS = ("read_only", "wait_for", "poll", "sleep")
 NO_RESPONSE = ("undo_only", "sleep")
 THEMES = ("decline", "decline", "decline", "reject", "abort", "fail", "effects", "effects", "effects")
+LIMITS_EVERY = 3
 LOW_MEMORY_EVERY = 6
 """Client-driven sagas get a small memory budget in one of this many seeds."""
 CROWD_EVERY = 25
@@ -56,6 +57,7 @@ CHILDREN_EVERY = 5
 def draw_scenario(seed):
     dice = Dice(seed)
     scenario = replace(_draw_sagas_and_faults(dice, seed), declares=dice.chance(0.5))
+    scenario = replace(scenario, has_limits=seed % LIMITS_EVERY == 0)
     if any(incident.lost_s for incident in scenario.incidents):
         return scenario
     families, sagas = Families(dice), scenario.sagas

@@ -4,6 +4,7 @@ Like ordinary services, they trust the coordinator and the barrier. A compensati
 that the barrier lets in, refunds without checking that there was a debit. A wrong decision therefore leaves wrong data.
 """
 
+import asyncio
 import re
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -373,6 +374,8 @@ SERVICE_OPTIONS = {
 }
 """The other services declare nothing, so their steps state the guarantee."""
 
+LOW_LIMITS, LIMITED_CALL_S = {"concurrency": 1, "rate": 4}, 0.3
+
 
 def _declarations(database, guard, handlers):
     """A service whose barrier comes with a deployment cannot name it, because all its versions share one `Service`."""
@@ -381,14 +384,14 @@ def _declarations(database, guard, handlers):
     return {"ignore_database_writes": True} | ({"barrier": False} if guard in ("key", "none") else {})
 
 
-def service_of(database, guard, *, declares=False):
+def service_of(database, guard, *, declares=False, has_limits=False):
     """Return one service, and its steps by name. The barrier's handlers are sync, and the others are async.
 
     Without a database, the service can only be used in definitions, and `declares` must be false.
     """
     handlers = Handlers(database, guard)
     options = SERVICE_OPTIONS.get(guard, {}) | (_declarations(database, guard, handlers) if declares else {})
-    service = Service(f"generated.{guard.title()}", **options)
+    service = Service(f"generated.{guard.title()}", **options | (LOW_LIMITS if has_limits else {}))
     # The definitions come from a service without declarations, so this also tests a step that was converted.
     is_transaction = declares and guard == "barrier"
     declare_findable, session = (service.transaction, [Session]) if is_transaction else (service.step, [])
@@ -409,7 +412,7 @@ def service_of(database, guard, *, declares=False):
         def run_sync(*arguments):
             return body(*arguments)
 
-        run = run_async if guard in ("key", "none") else run_sync
+        run = (_slowed(run_async) if has_limits else run_async) if guard in ("key", "none") else run_sync
         return _annotated(run, name, parameters, returns)
 
     def compensate(work, receipt, session=None):
@@ -433,6 +436,16 @@ def service_of(database, guard, *, declares=False):
     if not is_transaction:
         steps.do_findable.lookup(function("look_up", handlers.look_up, Work, returns=Receipt | None))
     return steps
+
+
+def _slowed(run):
+    """A call must take time to fill a limit on concurrency."""
+
+    async def run_later(*arguments):
+        await asyncio.sleep(LIMITED_CALL_S)
+        return await run(*arguments)
+
+    return run_later
 
 
 def _annotated(function, name, parameters, returns):

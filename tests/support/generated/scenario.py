@@ -291,6 +291,7 @@ class Scenario:
     Attributes:
         capacity: Limits the sagas in memory, by size in odd seeds and else by count.
         declares: Services and effects pass `barrier=` and `ignore_database_writes=`. Otherwise the SDK infers them.
+        has_limits: Services declare a low `rate=` and `concurrency=`, and other calls are turned away at random.
     """
 
     seed: int
@@ -299,6 +300,7 @@ class Scenario:
     capacity: int | None = None
     retention_s: float | None = None
     declares: bool = False
+    has_limits: bool = False
 
 
 def ancestors(steps, step):

@@ -25,10 +25,11 @@ def payload_of(step, value):
     return protobuf.to_protobuf(value) if is_protobuf(step) else value
 
 
-def services_of(database, *, declares=False):
+def services_of(database, *, declares=False, has_limits=False):
     guards = PARTICIPANTS[database.participant]
     function_guards = () if database.participant == STATIC else guards
-    functions = [service_of(database, guard, declares=declares).service for guard in function_guards]
+    options = {"declares": declares, "has_limits": has_limits}
+    functions = [service_of(database, guard, **options).service for guard in function_guards]
     return functions + [protobuf.servicer_of(database, guard) for guard in guards if guard in PROTOBUF_GUARDS]
 
 

@@ -13,6 +13,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.support.generated.scenario import LONGEST_DELAY_S, UNGUARDED
 
 RESET = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message="the connection was reset")
+FULL = Answer(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", message="no room", full_limit="threads")
 UNDELIVERED = {
     "refuse": Answer(outcome=Outcome.NOT_SENT, message="the connection was refused"),
     "unimplemented": Answer(outcome=Outcome.WIRING_FAULT, status_code="UNIMPLEMENTED", message="no such method"),
@@ -29,6 +30,8 @@ class Network(NoFault):
         duplicate: A copy arrives seconds later. No coordinator could see that, so unguarded participants are spared.
         refuse, unimplemented, data_loss: The call fails without running.
 
+    An attempt that is turned away comes again with the same number, and meets its fault then.
+
     Incidents:
         down, hung: A participant refuses connections, or never answers.
         ledger_outage, lose_write_reply: The ledger is unreachable, or a write reports a failure after its commit.
@@ -44,7 +47,7 @@ class Network(NoFault):
     def __init__(self, scenario, databases):
         self._scenario, self._databases = scenario, databases
         self._sagas = {saga.name: saga for saga in scenario.sagas}
-        self._counts = Counter()
+        self._counts, self._turned_away = Counter(), set()
         self.rehearsal, self.has_second_instance = None, False
 
     async def call(self, site, send):
@@ -53,6 +56,10 @@ class Network(NoFault):
             kind = "refuse"
         elif self._is_active("hung", site.participant):
             kind = "lose_request"
+        elif self._scenario.has_limits and self._fraction(f"{name} full") < 0.3 and name not in self._turned_away:
+            self._turned_away.add(name)
+            await asyncio.sleep(self._latency_s(name))
+            return FULL
         if ".Upgraded/" in site.method and "upgrade_before_call" in self._count("upgraded call"):
             self._databases[site.participant].upgraded = True
         if self.has_second_instance and self._goes_to_second_instance(site):

@@ -45,15 +45,16 @@ def simulate(scenario, *, trace=False):
 
 
 @cache
-def _participants(*, declares):
+def _participants(*, declares, has_limits):
     """Return the databases and services. The scenarios of a process share them, because they are slow to build."""
     databases = {name: Database(name, now=None) for name in PARTICIPANTS}
-    return databases, {name: services_of(database, declares=declares) for name, database in databases.items()}
+    options = {"declares": declares, "has_limits": has_limits}
+    return databases, {name: services_of(database, **options) for name, database in databases.items()}
 
 
 class Simulation:
     def __init__(self, scenario):
-        self._databases, services = _participants(declares=scenario.declares)
+        self._databases, services = _participants(declares=scenario.declares, has_limits=scenario.has_limits)
         self._scenario, self._network = scenario, Network(scenario, self._databases)
         self._now = asyncio.get_running_loop().time
         for database in self._databases.values():
