@@ -32,7 +32,7 @@ MIN_SILENT_ITEMS = 2
 
 _TIMEOUTS = frozenset({Timer.EFFECT, Timer.SIGNAL})
 _NEED_NO_ANSWER = _TIMEOUTS | {Timer.BEST_EFFORT}
-_method_of_route = itemgetter(1)
+_service_of_route = itemgetter(1)
 
 
 class RollbackOutages:
@@ -98,7 +98,7 @@ def waits_while_participant_replies(saga: Saga) -> bool:
 
 
 def _has_pending_effect(intents: IndexedIntents) -> bool:
-    return not all(map(_method_of_route, intents.pending.values()))
+    return not all(map(_service_of_route, intents.pending.values()))
 
 
 def _delays_older_steps(saga: Saga) -> bool:

@@ -66,7 +66,7 @@ ACCEPTS_SIGNAL = frozenset({IntentState.QUEUED, IntentState.WAITING})
 IntentKey: TypeAlias = tuple[StepName, Direction]
 
 Route: TypeAlias = tuple[str, str, bool]
-"""The participant and the method of a pending intent, and whether it is unsettled. An effect has no method."""
+"""The participant and the service of a pending intent, and whether it is unsettled. An effect has no service."""
 
 
 key_of: Callable[[Intent], IntentKey] = attrgetter("step", "direction")
@@ -274,7 +274,7 @@ class IndexedIntents(Rows[IntentKey, Intent]):
                 size -= len(old.request) + len(old.response) if old.response else len(old.request)
                 pending.pop(key, None)
             if new.state is PENDING:
-                pending[key] = new.participant, new.method, new.unsettled
+                pending[key] = new.participant, new.method.partition("/")[0], new.unsettled
         if index is None:
             index = self.cached_index
             unindexed = _NO_ROWS if index is None else self.unindexed | changed
