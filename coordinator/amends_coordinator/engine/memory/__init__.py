@@ -8,8 +8,8 @@ A `StartSaga` request with a large input meets these limits, in this order:
    copy so much of the input that they exceed the limit per saga.
 3. `pools` counts the saga against `AMENDS_MAX_RUNNING_BYTES`, and `execution.quotas` against its participant's share.
    Without room, the saga waits in the ledger for the sweeper. Once it is stored, the request releases its reservation.
-4. Before each call, `size_limits` checks the call's request. If the method's recent responses were large, `responses`
-   makes the call wait for a reservation, which lasts until its response is stored.
+4. Before each call, `size_limits` checks the call's request. If the method's recent responses were large, its slot
+   includes a reservation from `responses`, which lasts until its response is stored.
 5. After each write, `pools` counts the saga's new size. If the saga has grown and its pool is full, it is evicted and
    queues again. A saga with a long wait is unloaded too. `idle_sagas` briefly keeps one that waits for its client.
 6. A client reads the result. `grpc_api.read_queue` makes a large response wait for a reservation, and only then are
