@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from amends_coordinator.core.abort import abort_failure
-from amends_coordinator.core.children import check_resolution, unsettled_child
+from amends_coordinator.core.children import check_resolution, parent_link, unsettled_child
 from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.command_rules import decide_command, needs_lookup_first
 from amends_coordinator.core.commands import (
@@ -28,6 +28,7 @@ from amends_coordinator.core.commands import (
     Signal,
     Terminate,
 )
+from amends_coordinator.core.guards import is_own_child
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution
 from amends_coordinator.core.restore import with_doubt
@@ -96,7 +97,20 @@ class CommandRunner:
                 f"saga {saga_id} is past its point of no return and cannot be aborted;"
                 " start another saga to reverse its effects",
             )
+        if answer.stored.paused_time is not None and answer.stored.saga.plan.child_call_count:
+            await self._abort_paused_children(saga_id)
         return answer.stored
+
+    async def _abort_paused_children(self, saga_id: SagaId) -> None:
+        """A paused parent has no driver to pass an abort on, and after the release its children may run first."""
+        if (stored := await self._context.ledger.load_outline(saga_id)) is None or stored.saga.state.ended:
+            return
+        for call in stored.saga.intents:
+            if call.awaits_child and call.direction is Direction.ACTION:
+                child = await self._context.ledger.load_steps(call.child_id, ())
+                if child is not None and is_own_child(child.saga, parent_link(stored.saga, call)):
+                    with suppress(CommandRefusedError):
+                        await self.abort(call.child_id, parent_actor(saga_id))
 
     async def retry(self, letter_id: DeadLetterId, actor: Actor, *, forced: bool) -> StoredSaga:
         request = await self._letter_request(letter_id, "RetryDeadLetter", actor, {"forced": forced})
@@ -309,6 +323,11 @@ class CommandRunner:
             details=json.dumps(dict(request.details)),
             created_time=now,
         )
+
+
+def parent_actor(parent_id: SagaId) -> Actor:
+    """Return the actor that aborts a parent's children."""
+    return Actor(actor=f"saga:{parent_id}", claimed_actor="", reason=f"its parent {parent_id} is rolling back")
 
 
 def _require_saga(request: CommandRequest, stored: StoredSaga | None) -> StoredSaga:

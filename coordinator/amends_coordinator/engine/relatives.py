@@ -27,8 +27,8 @@ from amends_coordinator.definitions.catalog import DEFAULT_CAPACITY
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.definitions.payloads.notice import notice_of
+from amends_coordinator.engine.commands import parent_actor
 from amends_coordinator.ports.engine import (
-    Actor,
     BuilderUnavailableError,
     BuildRequest,
     SagaBusyError,
@@ -71,7 +71,8 @@ class Relatives:
         self._reports: dict[SagaId, _Reports] = {}
 
     async def call(self, parent: Saga, call: Intent) -> AttemptResult:
-        if hold := self._context.holds.covering(parent.plan.name, ""):
+        hold = self._context.holds.covering(parent.plan.name, "")
+        if hold and not guards.must_abort_child(parent, call):  # a held abort would let the child reach its pivot
             return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue.name}: {hold.reason}"))
         try:
             return await self._call(parent, call)
@@ -86,7 +87,7 @@ class Relatives:
 
     async def _call(self, parent: Saga, call: Intent) -> AttemptResult:
         link, plan = children.parent_link(parent, call), children.plan_of(parent, call)
-        cause = f"its parent {parent.id} is rolling back" if guards.must_abort_child(parent, call) else ""
+        aborter = parent_actor(parent.id) if guards.must_abort_child(parent, call) else None
         # A child that exists must be found even if its builder is down, or would now refuse the input.
         stored = await self._context.ledger.load_outline(call.child_id) if call.attempt > 1 else None
         if stored is None:
@@ -94,16 +95,15 @@ class Relatives:
             request = self._request(parent, link, call.child_id, plan.definition, call.request, span_id=span_id)
             request = replace(request, input=await self._complete_input(request, plan))
             self._check_participants(request)
-            if cause:  # The aborted row keeps out an earlier start whose commit is still under way.
-                request = replace(request, abort=abort_failure(cause, self._context.clock.now()))
+            if aborter:  # The aborted row keeps out an earlier start whose commit is still under way.
+                request = replace(request, abort=abort_failure(aborter.reason, self._context.clock.now()))
             await self._store(plan.definition)
             stored = (await self._runner.start(request)).stored
         if not guards.is_own_child(stored.saga, link):
             return AttemptResult(outcome=Outcome.REJECTED, message=f"an unrelated saga has the id {call.child_id}")
-        if cause and guards.abort_applies(stored.saga):
-            actor = Actor(actor=f"saga:{parent.id}", claimed_actor="", reason=cause)
+        if aborter and guards.abort_applies(stored.saga):
             try:
-                stored = await self._commands.abort(call.child_id, actor) or stored
+                stored = await self._commands.abort(call.child_id, aborter) or stored
             except CommandRefusedError:
                 stored = await self._context.ledger.load_outline(call.child_id) or stored
         return children.result_of(stored.saga)

@@ -1,0 +1,133 @@
+"""Moving steps into a child saga changes no outcome. Real engines share an in-memory ledger, in virtual time."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from amends import Saga
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ports.engine import StoppingError
+from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
+from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.coordinator.engine.test_children import start
+from tests.coordinator.engine.test_cluster import ACTOR, in_cluster
+from tests.support.scenarios.sagas import Do, Undo
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
+MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
+EVERYTHING = HoldKey(HoldScope.EVERYTHING)
+SLOW = {"sweep_interval_s": 30, "heartbeat_interval_s": 600, "lease_ttl_s": 3_000}
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+def new(name, **options):
+    return Saga(name, input=ScenarioInput, **options)
+
+
+def above(child, name="parent", **options):
+    saga = new(name, **options)
+    saga.step("kid", child(saga.input)).compensated_by(Undo(name="kid"))
+    return saga
+
+
+def payment(delay=10 * MINUTE, **options):
+    saga = new("payment", **options)
+    saga.sleep("cool_off", delay)
+    saga.pivot("pay", Do(name="pay"))
+    return saga
+
+
+def family(generations, **options):
+    return above(payment() if generations == 1 else above(payment(), "middle"), **options)
+
+
+def states(cluster):
+    return {each.stored.saga.state for each in cluster.store.records.values()}
+
+
+async def wait(time):
+    await asyncio.sleep(time.total_seconds())
+
+
+@pytest.mark.parametrize("cause", ["abort", "terminate"])
+@pytest.mark.parametrize(
+    ("generations", "key"),
+    [
+        (1, EVERYTHING),
+        (2, EVERYTHING),
+        (1, HoldKey(HoldScope.DEFINITION, "parent")),
+        (1, HoldKey(HoldScope.DEFINITION, "payment")),
+        (2, HoldKey(HoldScope.DEFINITION, "middle")),
+    ],
+    ids=str,
+)
+@in_cluster
+async def test_rollback_reaches_a_child_under_a_hold(cluster, generations, key, cause):
+    """S10. A terminated parent aborts its child once an operator retries the call."""
+    node = await cluster.add(**SLOW)
+    await start(node, family(generations))
+    await wait(MINUTE)
+    await node.engine.commands.place_hold(key, ACTOR)
+    await getattr(node.engine.commands, cause)("s", ACTOR)
+    for letter in cluster.saga().dead_letters:
+        await node.engine.commands.retry(letter.id, ACTOR, forced=False)
+    await wait(30 * MINUTE)
+    await node.engine.commands.release_hold(key, ACTOR)
+    await wait(2 * MINUTE)
+    assert (states(cluster), node.participants.calls) == ({COMPENSATED}, [])
+
+
+@in_cluster
+async def test_timeout_reaches_a_child_under_a_hold(cluster):
+    node, saga = await cluster.add(**SLOW), new("parent", timeout=12 * MINUTE)
+    saga.read_only("first", Do(name="first"))
+    saga.step("kid", payment()(saga.input)).compensated_by(Undo(name="kid"))
+    await node.engine.commands.place_hold(EVERYTHING, ACTOR)
+    await start(node, saga)
+    await wait(5 * MINUTE)
+    await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+    await wait(2 * MINUTE)
+    await node.engine.commands.place_hold(EVERYTHING, ACTOR)
+    await wait(30 * MINUTE)
+    assert (states(cluster), cluster.saga().failure.reason) == ({COMPENSATED}, "TIMED_OUT")
+    assert node.participants.sides("s~kid") == []
+
+
+@in_cluster
+async def test_abort_that_could_not_be_sent_does_not_wait_for_the_release(cluster):
+    """S10."""
+    node = await cluster.add(**SLOW)
+    await start(node, family(1))
+    await wait(MINUTE)
+    await node.engine.commands.place_hold(EVERYTHING, ACTOR)
+    load = node.ledger.load_outline
+
+    async def stopping_once(_):
+        node.ledger.load_outline = load
+        raise StoppingError("injected")
+
+    node.ledger.load_outline = stopping_once
+    await node.engine.commands.abort("s", ACTOR)
+    await wait(2 * MINUTE)
+    assert (states(cluster), node.ledger.load_outline) == ({COMPENSATED}, load)
+
+
+@in_cluster
+async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
+    """S10: after the release, a child may run before its parent does."""
+    node = await cluster.add(**SLOW)
+    await start(node, family(2))
+    await wait(MINUTE)
+    await node.engine.commands.place_hold(EVERYTHING, ACTOR, after_restore=True)
+    await node.engine.commands.abort("s", ACTOR)
+    assert cluster.saga("s~kid~kid").abort_requested
+    await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+    await wait(20 * MINUTE)
+    assert (states(cluster), node.participants.calls) == ({COMPENSATED}, [])
