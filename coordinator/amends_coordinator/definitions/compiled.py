@@ -16,7 +16,14 @@ from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
-from amends_coordinator.core.model.plan import MAX_ITEMS, Payloads, SignalPlan, SleepPlan, UnreadableResponseError
+from amends_coordinator.core.model.plan import (
+    LONGEST_SLEEP_US,
+    MAX_ITEMS,
+    Payloads,
+    SignalPlan,
+    SleepPlan,
+    UnreadableResponseError,
+)
 from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.builders import (
     BindingScope,
@@ -211,7 +218,7 @@ class CompiledDefinition:
             raise PayloadError(str(error)) from error
 
     def check_sleeps(self, value: bytes, now: Instant) -> None:
-        """Raise `PayloadError` if a sleep that will run finds no time in an input, or one beyond the saga's timeout."""
+        """Raise `PayloadError` if a sleep that will run finds no time in an input, or one that is too far ahead."""
         for name, field in self._input_sleeps.items():
             step, path = self.plan.by_name[name], f"input.{field}".rstrip(".")
             payloads = Payloads(value, _no_intent)
@@ -223,7 +230,11 @@ class CompiledDefinition:
                 length_us = step.form.read_us(payloads) - (now if step.form.is_until else 0)
             except UnreadableResponseError as error:
                 raise PayloadError(f"step {name} cannot sleep: {error}", path=path) from error
-            if length_us >= self.plan.timeout_us:
+            if self.plan.is_forward_only(name):
+                if length_us >= LONGEST_SLEEP_US:
+                    problem = f"step {name} would sleep beyond the limit of 366 days"
+                    raise PayloadError(f"{problem}; send a smaller {path}", path=path)
+            elif length_us >= self.plan.timeout_us:
                 problem = f"step {name} would sleep beyond the saga's timeout of {readable(self.plan.timeout_us)}"
                 raise PayloadError(f"{problem}; send a smaller {path}, or raise that timeout", path=path)
 

@@ -186,7 +186,7 @@ def _form_notes(step: pb.Step, failure: str) -> Iterator[str]:
             yield f"sleeps for {readable(step.sleep.ToMicroseconds())}"
         case Form.SLEEP:
             time = f"{'until' if step.HasField('sleep_until') else 'for'} {_origin(as_binding(time_source(step)))}"
-            yield f"sleeps {time}; if that is unset or beyond the saga's timeout, {failure}"
+            yield f"sleeps {time}; if that is unset or too far ahead, {failure}"
         case Form.UNDO_ONLY:
             yield "undo-only: every rollback runs its compensation"
 

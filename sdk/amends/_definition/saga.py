@@ -519,7 +519,7 @@ class Saga(Generic[In, Out]):
                 sleeps along one path must total less than the saga's timeout.
             until: In place of `duration`, a reference to a `datetime` or `Timestamp` field. A past time ends the sleep
                 at once. With either reference, the step fails if the field is unset or the time is beyond the saga's
-                timeout.
+                timeout. Past the point of no return, a sleep postpones that timeout and may last up to 366 days.
             after: As in `step`.
             when: As in `step`.
         """

@@ -80,13 +80,31 @@ def test_sleep_past_the_point_of_no_return_postpones_the_timeout() -> None:
           nap action waits until 105s
         """,
     )
-    assert saga.deadline_time == 195 * SECOND
+    assert (saga.deadline_time, saga.format) == (195 * SECOND, 1)
 
 
-def test_sleep_beyond_a_whole_timeout_is_parked_past_the_point_of_no_return() -> None:
+def test_sleep_past_the_point_of_no_return_may_exceed_the_timeout() -> None:
+    """S12: an older node would shorten the postponed deadline, so it may not adopt the saga."""
+    saga = play(
+        saga_of(pivot("pay"), sleep(5_000, is_until=True)),
+        """
+        start
+          point of no return passed
+          call pay action #1
+        pay OK
+          pay action SUCCEEDED
+          nap action waits until 5000s
+        adopt
+          nothing
+        """,
+    )
+    assert (saga.deadline_time, saga.format) == (5_099 * SECOND, 6)
+
+
+def test_sleep_beyond_366_days_is_parked_past_the_point_of_no_return() -> None:
     """S6: a retry succeeds once the end is near enough."""
     play(
-        saga_of(pivot("pay"), sleep(150, is_until=True)),
+        saga_of(pivot("pay"), sleep(366 * 86_400 + 50, is_until=True)),
         """
         start
           point of no return passed

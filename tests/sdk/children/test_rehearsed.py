@@ -325,3 +325,25 @@ async def test_a_fixed_sleep_may_last_most_of_a_year(rehearsal, depot):
     await asyncio.sleep((364 * DAY).total_seconds())
     assert not depot.counts
     assert isinstance(await handle.wait(), Committed)
+
+
+@desk.step
+async def subscribe(reminder: Reminder) -> Reminder:
+    return reminder
+
+
+@rehearsed
+async def test_a_sleep_from_data_postpones_the_default_timeout_after_the_pivot(rehearsal, depot):
+    saga = Saga("subscription", input=Reminder)
+    paid = saga.pivot("pay", subscribe(saga.input))
+    saga.sleep("period", until=paid.response.due)
+    saga.sleep("grace", saga.input.pause)
+    saga.retriable("tell", Depot.tell(OSLO))
+    began = rehearsal.now
+    handle = await rehearsal.client.start(saga, Reminder(began + 30 * DAY, 2 * DAY))
+    await asyncio.sleep(DAY.total_seconds())
+    rehearsal.kill()
+    assert not (await rehearsal.settled(handle.saga_id)).dead_letters
+    assert (depot.counts, (rehearsal.now - began).days) == ({"told Oslo": 1}, 32)
+    with pytest.raises(InvalidRequestError, match="grace would sleep beyond the limit of 366 days"):
+        await rehearsal.client.start(saga, Reminder(began, 367 * DAY))

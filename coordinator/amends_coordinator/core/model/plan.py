@@ -40,6 +40,9 @@ MAX_DEPTH = 8
 MAX_DESCENDANTS = 100_000
 """The most sagas that one saga, its children and theirs may start. See `core.children`."""
 
+LONGEST_SLEEP_US = 366 * 86_400_000_000
+"""Limits a sleep from data past the point of no return, where the saga's timeout does not."""
+
 CHILD_PREFIX = "saga:"
 """The method of a call that is a child saga is this and the name of its definition."""
 
@@ -514,7 +517,7 @@ class Plan:
     def longest_timeout_us(self) -> int:
         """The timeout, plus the planned delays that postpone it past the point of no return."""
         late = (step for step in self.steps if self.is_forward_only(step.name))
-        return self.timeout_us + sum(self.timeout_us if step.reads_time else step.planned_delay_us for step in late)
+        return self.timeout_us + sum(LONGEST_SLEEP_US if step.reads_time else step.planned_delay_us for step in late)
 
     @cached_property
     def needs_link_format(self) -> bool:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 FIRST_ATTEMPTS_KEPT = 5
 LAST_ATTEMPTS_KEPT = 20
 
-FORMAT = 5
+FORMAT = 6
 """The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
 
 A saga has format 1 until it needs a rule that older nodes lack.
@@ -52,6 +52,9 @@ BUILD_FORMAT = 4
 
 LINK_FORMAT = 5
 """Adds child sagas, dead letter handlers, and sleeps whose time is in the saga's data."""
+
+LONG_SLEEP_FORMAT = 6
+"""Adds a sleep from data that outlasts the timeout. An older node would shorten the deadline that it has postponed."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})

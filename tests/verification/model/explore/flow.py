@@ -4,7 +4,15 @@ from collections.abc import Iterator
 
 from amends_coordinator.core.commands import Command, Signal
 from amends_coordinator.core.model.ids import declared_name
-from amends_coordinator.core.model.plan import UNDO_ONLY, ForEachPlan, PollPlan, SignalPlan, SleepPlan, StepPlan
+from amends_coordinator.core.model.plan import (
+    LONGEST_SLEEP_US,
+    UNDO_ONLY,
+    ForEachPlan,
+    PollPlan,
+    SignalPlan,
+    SleepPlan,
+    StepPlan,
+)
 from amends_coordinator.core.model.saga import STEP_DONE, Intent
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
 from tests.verification.model.explore.rules import Move
@@ -86,17 +94,20 @@ def _sleep(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
 
 
 def _sleep_from_data(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
-    """A time that is unset or beyond the timeout fails the step, and a past one ends it. No event moves an end time."""
+    """A time that is unset or too far ahead fails the step, and a past one ends it. No event moves an end time."""
     sleep, now, saga = step.form, move.cause.at.now, move.saga
-    left_us = FAR_US if sleep.read_us is unreadable else sleep.read_us(saga.payloads) - now * sleep.is_until
+    left_us = LONGEST_SLEEP_US if sleep.read_us is unreadable else sleep.read_us(saga.payloads) - now * sleep.is_until
     before = move.before.intent(step.name, ACTION)
-    if left_us >= FAR_US:
+    limit_us = LONGEST_SLEEP_US if saga.plan.is_forward_only(step.name) else FAR_US
+    if left_us >= limit_us:
         if action.state in (IntentState.WAITING, IntentState.SUCCEEDED):
-            yield f"S3: {step.name} sleeps although its time is unset or beyond the timeout"
+            yield f"S3: {step.name} sleeps although its time is unset or too far ahead"
     elif left_us <= 0:
         is_stuck = action.state is IntentState.WAITING and not isinstance(move.cause, Command)
         if is_stuck or action.state in (IntentState.REJECTED, IntentState.FAILED):
             yield f"L1: {step.name} does not continue although its time is past"
+    elif (step.name, DeadLetterReason.REFUSED) in {(each.step, each.reason) for each in saga.dead_letters}:
+        yield f"L1: {step.name} needs an operator although its time is within the limit"
     elif not sleep.is_until:
         yield from _timer(move, step, action, IntentState.SUCCEEDED, left_us)
     elif action.state in (IntentState.REJECTED, IntentState.FAILED):
@@ -105,6 +116,11 @@ def _sleep_from_data(move: Move, step: StepPlan, action: Intent) -> Iterator[str
         yield f"S3: the timer of {step.name} ended early"
     elif action.state is IntentState.WAITING and action.next_attempt_time != now + left_us:
         yield f"S12: the end of {step.name} differs from the time in the data"
+    yield from _postpones_timeout(move, step, action, left_us)
+
+
+def _postpones_timeout(move: Move, step: StepPlan, action: Intent, left_us: int) -> Iterator[str]:
+    now, saga, before = move.cause.at.now, move.saga, move.before.intent(step.name, ACTION)
     begins = action.state is IntentState.WAITING and (before is None or before.state is not action.state)
     is_in_time = saga.point_of_no_return_passed and now < move.before.deadline_time
     if begins and is_in_time and saga.deadline_time < move.before.deadline_time + left_us:

@@ -205,6 +205,8 @@ def _sleeps_from_data() -> list[Scenario]:
         *(replace(calm, shape=shape, operator=True, terminate=True) for shape in shapes),
         *(replace(base, shape=shape, clock_faults=True, late=True) for shape in ("D", "A", "P-D", "P-A")),
         *(replace(calm, shape=shape, restores=True) for shape in ("D", "A", "P-D", "P-A")),
+        # A crash takes a tick, so it would give this sleep millions of states.
+        *(replace(calm, shape=shape) for shape in ("D$", "P-D$")),
     ]
 
 

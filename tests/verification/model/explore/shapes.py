@@ -67,8 +67,8 @@ class Scenario:
             (fan-out over that many items, with room for all but one at a time) or "+" (too many items). With
             "*", the step's calls go to a second participant. With "/", a fan-out runs one item at a time. With
             "^", the condition reads a field that a response lacks. A time from the data may be past ("<"), beyond
-            the timeout (">") or unset ("="). The action may be a child saga ("@") or a detached one ("&"), and the
-            compensation may be a child saga ("%"). Only `parents.py` explores those three.
+            the timeout ("$"), beyond 366 days (">") or unset ("="). The action may be a child saga ("@") or a detached
+            one ("&"), and the compensation may be a child saga ("%"). Only `parents.py` explores those three.
         refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
         needs_response: The compensation's request is built from the action's response.
         settle, window, already_done, at_most_once, park: Step options, applied to every step.
@@ -189,7 +189,7 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
         step = replace(step, action=NO_CALL, form=_sleep_from_data(marks, is_until=letter == "A"))
     elif letter == "L":
         step = replace(step, form=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
-    if size := marks.strip("?!~*/^<>=@&%"):
+    if size := marks.strip("?!~*/^<$>=@&%"):
         count = MAX_ITEMS + 1 if size == "+" else int(size)
         step = step.fanned_out(1 if "/" in marks else max(1, count - 1), lambda _: count)
     if "^" in marks:
@@ -208,8 +208,9 @@ def _with_children(step: StepPlan, marks: str) -> StepPlan:
 
 def _sleep_from_data(marks: str, *, is_until: bool) -> SleepPlan:
     def read_us(payloads):
-        if "<" in marks or ">" in marks:
-            return -FAR_US if "<" in marks else 4 * FAR_US
+        for mark, time_us in (("<", -FAR_US), ("$", 4 * FAR_US), (">", 40 * FAR_US)):
+            if mark in marks:
+                return time_us
         return int(payloads.input) if is_until else 2 * TICK_US
 
     return SleepPlan(read_us=unreadable if "=" in marks else read_us, is_until=is_until)
