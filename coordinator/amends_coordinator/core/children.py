@@ -20,7 +20,7 @@ from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.links import ChildFacts, Links, Parent
 from amends_coordinator.core.model.plan import MAX_DESCENDANTS
 from amends_coordinator.core.model.saga import LINK_FORMAT, IndexedDeadLetters
@@ -41,8 +41,8 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
     child = answer.child
     if child is not None and plan_of(draft.saga, call).detached:
         child, answer = None, AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
-    if child is not None and guards.child_passes_doubt(child):
-        draft.change(unproven=True)
+    if child is not None:
+        _take_from_child(draft, call, child, answer.outcome)
     if answer.outcome is Outcome.SUCCEEDED:
         response = answer.response or call.response or b""  # see `apply_report`
         closed = draft.close_attempt(call, answer)
@@ -60,6 +60,29 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
     elif call.last_error != answer.message:
         draft.put(call, last_error=answer.message)
     return None
+
+
+def _take_from_child(draft: Draft, call: Intent, child: ChildFacts, outcome: Outcome) -> None:
+    """Apply what a child's end means for the whole saga."""
+    if guards.child_passes_doubt(child):
+        draft.change(unproven=True)
+    if outcome is not Outcome.UNKNOWN and guards.timeout_yields_to(draft.saga, call):
+        allowed_time = min(draft.saga.deadline_time, call.created_time + plan_of(draft.saga, call).timeout_us)
+        if draft.at.now >= allowed_time:  # the child has used time that the default meant for the later steps
+            _renew_timeout(draft)
+
+
+def postpone_timeout(draft: Draft) -> bool:
+    """Begin an expired default timeout again if a child may be running, and return whether it did."""
+    calls = (call for call in draft.intents if guards.timeout_yields_to(draft.saga, call))
+    is_waiting = any(not plan_of(draft.saga, call).detached for call in calls)
+    if is_waiting:
+        _renew_timeout(draft)
+    return is_waiting
+
+
+def _renew_timeout(draft: Draft) -> None:
+    draft.change(deadline_time=Instant(max(draft.saga.deadline_time, draft.at.now + draft.plan.timeout_us)))
 
 
 def apply_report(draft: Draft, report: ChildReport) -> Failure | None:

@@ -359,6 +359,12 @@ def must_abort_child(saga: Saga, call: Intent) -> bool:
     return saga.state in ROLLING_BACK and call.direction is Direction.ACTION
 
 
+def timeout_yields_to(saga: Saga, call: Intent) -> bool:
+    """Whether a call's child may be running, and only its own timeout limits it. An explicit one applies to both."""
+    may_run = call.awaits_child and (call.unsettled or call.in_flight)
+    return saga.plan.has_default_timeout and saga.state is RUNNING and may_run
+
+
 def child_is_undone(child: Saga) -> bool:
     """Whether a child counts as a rejection. One whose rollback has not ended may still have effects (S4)."""
     return child.state is SagaState.COMPENSATED

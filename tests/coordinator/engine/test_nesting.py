@@ -131,3 +131,59 @@ async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
     await node.engine.commands.release_hold(EVERYTHING, ACTOR)
     await wait(20 * MINUTE)
     assert (states(cluster), node.participants.calls) == ({COMPENSATED}, [])
+
+
+def slow_child(sleep=3 * HOUR):
+    saga = new("payment", timeout=4 * HOUR)
+    saga.wait_for("approved", ScenarioInput)
+    saga.pivot("pay", Do(name="pay"))
+    saga.sleep("settle", sleep)
+    return saga
+
+
+async def approve_late(cluster, saga, child_id="s~kid"):
+    """Run for 7 h. The child is approved after 3 h, and the sleep after its pivot postpones its own timeout."""
+    node = await cluster.add(**SLOW)
+    await start(node, saga)
+    await wait(3 * HOUR)
+    await node.engine.commands.signal(child_id, ACTOR, step="approved", payload=b"")
+    await wait(4 * HOUR)
+    return node.participants.sides("s")
+
+
+@pytest.mark.parametrize(
+    ("generations", "sleep"), [(1, 3 * HOUR), (2, 3.2 * HOUR), (1, 110 * MINUTE)], ids=["child", "grandchild", "just"]
+)
+@in_cluster
+async def test_default_timeout_waits_for_a_child_that_is_within_its_own(cluster, generations, sleep):
+    """S12. A child that ends just before that timeout leaves time for the later steps."""
+    child = slow_child(sleep)
+    saga = above(child if generations == 1 else above(child, "middle"))
+    saga.sleep("afterwards", 30 * MINUTE)
+    saga.pivot("ship", Do(name="ship"))
+    assert await approve_late(cluster, saga, "s" + "~kid" * generations) == ["ship/action#1"]
+    assert states(cluster) == {COMMITTED}
+
+
+@in_cluster
+async def test_default_timeout_applies_again_after_the_child(cluster):
+    saga = above(slow_child())
+    saga.sleep("afterwards", 30 * MINUTE)
+    saga.wait_for("nobody", ScenarioInput)
+    assert await approve_late(cluster, saga) == []
+    await wait(5 * HOUR)
+    assert (cluster.saga().state, cluster.saga().failure.reason) == (COMPENSATED, "TIMED_OUT")
+
+
+@in_cluster
+async def test_default_timeout_calls_no_operator_for_a_pivot_that_is_within_its_own(cluster):
+    saga = new("parent")
+    saga.pivot("kid", slow_child()(saga.input))
+    await approve_late(cluster, saga)
+    assert (states(cluster), list(cluster.saga().dead_letters)) == ({COMMITTED}, [])
+
+
+@in_cluster
+async def test_explicit_timeout_undoes_a_slow_child(cluster):
+    assert await approve_late(cluster, above(slow_child(), timeout=5.5 * HOUR)) == ["kid/compensation#1"]
+    assert cluster.saga().failure.reason == "TIMED_OUT"

@@ -332,6 +332,7 @@ CHILD_RULES = (
     (guards, "is_own_child", _always, replace(FAULTY, shape="R&"), "S3"),
     (guards, "is_current_child", _always, replace(FAULTY, shape="C@"), "S2"),
     (guards, "is_current_child", lambda call, child: call.child_id == child.id, replace(RETRIED, shape="R@"), "S2"),
+    (guards, "timeout_yields_to", _never, replace(FAULTY, shape="C@", default_timeout=True), "S12"),
     (draft, "_next_child_id", lambda *_: "new", replace(FAULTY, shape="C@"), "S2"),
     (backward, "stop_child", _drop_at_once, replace(ABORTED, shape="C-C@"), "S5"),
     (children, "apply_report", _always_like_an_answer, RETRIED, "L1"),

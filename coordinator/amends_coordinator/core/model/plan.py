@@ -86,9 +86,11 @@ class ChildPlan:
     Attributes:
         detached: The call succeeds once the child has started.
         forwards_input: The request is a message that the saga holds, so its Python constructor has already run.
+        timeout_us: The child's own timeout.
     """
 
     definition: StoredDefinition
+    timeout_us: int = 0
     detached: bool = False
     forwards_input: bool = False
 
@@ -424,6 +426,8 @@ class Plan:
     """The saga to start for each dead letter. Its input is an `amends.v1.DeadLetterNotice`."""
     child_call_count: int = 0
     """The calls that are sagas, in this definition and those below it. A fan-out counts as one item."""
+    has_default_timeout: bool = False
+    """Whether a parent's timeout equals its default. A stored definition does not say whether it was given."""
     source: StoredDefinition | None = field(default=None, compare=False, repr=False)
     """Set on a step template, so that it can be compiled again without a ledger read."""
 

@@ -29,6 +29,7 @@ def _alone() -> list[ParentScenario]:
         *found,
         replace(FAULTY, shape="P@", guarantee=Guarantee.NONE),
         replace(FAULTY, shape="C@", clock_faults=True),
+        *(replace(FAULTY, shape=shape, default_timeout=True) for shape in ("C@", "P@", "C@-P")),
     ]
 
 

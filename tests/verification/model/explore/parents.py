@@ -50,12 +50,14 @@ class ParentScenario(Scenario):
         troubles: A child may need an operator, end unproven, or lose its output to retention.
         strangers: An unrelated saga may take a child's id.
         invalid_inputs: Any attempt that finds no child may refuse the input, as a builder can.
+        default_timeout: The parent's timeout is its default.
     """
 
     ledger_errors: bool = False
     troubles: bool = False
     strangers: bool = False
     invalid_inputs: bool = False
+    default_timeout: bool = False
 
     def __str__(self) -> str:
         return f"parent {Scenario.__str__(self)}"
@@ -73,7 +75,7 @@ class ParentExplorer:
     """One breadth-first search. It stops after the first state that breaks a promise, or the promise `wanted`."""
 
     def __init__(self, scenario: ParentScenario, *, wanted: str = "") -> None:
-        plan = plan_of(scenario)
+        plan = replace(plan_of(scenario), has_default_timeout=scenario.default_timeout)
         plan = count_child_calls(replace(plan, on_compensated=tuple(map(child, plan.on_compensated))))
         self.graph, self._scenario, self._wanted = Graph(scenario, plan), scenario, wanted
         calls = {

@@ -387,6 +387,16 @@ def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
         yield "a crash alone has rolled a healthy saga back"
 
 
+def default_timeout_spares_children(move: Move) -> Iterator[str]:
+    """A default timeout neither rolls back nor calls an operator while the saga waits for a child."""
+    before, saga = move.before, move.saga
+    waits = any(intent.is_child and intent.state is IntentState.WAITING for intent in before.intents)
+    if before.plan.has_default_timeout and before.state is SagaState.RUNNING and waits:
+        reasons = [letter.reason for letter in tuple(saga.dead_letters)[len(before.dead_letters) :]]
+        if "TIMED_OUT" in (*reasons, saga.failure and saga.failure.reason):
+            yield "the default timeout applied while a child was running"
+
+
 def pauses_cost_nothing(move: Move) -> Iterator[str]:
     """A call that a pause left unanswered is retried, unless that is unsafe or the saga rolls back anyway."""
     cause = move.cause
@@ -617,6 +627,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("L1", ended_sagas_are_not_due),
     ("L1", unstarted_calls_are_bounded),
     ("S12", own_faults_roll_nothing_back),
+    ("S12", default_timeout_spares_children),
     ("S12", pauses_cost_nothing),
     ("S12", lost_calls_are_known),
 )
