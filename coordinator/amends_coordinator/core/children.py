@@ -23,7 +23,7 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.links import ChildFacts, Links, Parent
 from amends_coordinator.core.model.plan import MAX_DESCENDANTS
-from amends_coordinator.core.model.saga import LINK_FORMAT, IndexedDeadLetters
+from amends_coordinator.core.model.saga import HANDLER_FORMAT, LINK_FORMAT, IndexedDeadLetters
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome, Resolution, SagaState
 from amends_coordinator.core.settle import failure_of, schedule_retry
 from amends_coordinator.core.transitions import IntentMove
@@ -31,7 +31,7 @@ from amends_coordinator.core.transitions import IntentMove
 if TYPE_CHECKING:
     from amends_coordinator.core.commands import ChildReport
     from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.model.ids import DeadLetterId, SagaId
+    from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
     from amends_coordinator.core.model.plan import ChildPlan
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
 
@@ -185,10 +185,19 @@ def parent_link(saga: Saga, call: Intent) -> Parent:
     )
 
 
-def with_links(saga: Saga, parent: Parent | None) -> Saga:
-    """Prepare a new saga that has a parent, or whose plan `needs_link_format`."""
+def with_links(saga: Saga, parent: Parent | None, handler: tuple[str, DefinitionVersion] | None = None) -> Saga:
+    """Prepare a new saga that has a parent, or whose plan `needs_link_format`. `handler` is its nearest ancestor's."""
+    if handler is not None and saga.plan.on_dead_letter is None:
+        return replace(saga, links=Links(parent=parent, handler=handler), format=HANDLER_FORMAT)
     is_linked = parent is not None or saga.plan.on_dead_letter is not None
     return replace(saga, links=Links(parent=parent) if is_linked else None, format=LINK_FORMAT)
+
+
+def handler_of(saga: Saga) -> tuple[str, DefinitionVersion] | None:
+    """Return the name and version of the definition to start for a dead letter of the saga."""
+    if (own := saga.plan.on_dead_letter) is not None:
+        return own.name, own.version
+    return None if saga.links is None else saga.links.handler
 
 
 def waits_for_children(view: SagaView) -> bool:
@@ -234,7 +243,7 @@ def owes_report(view: SagaView) -> bool:
 def owes_notice(view: SagaView) -> bool:
     """Whether the saga has a dead letter for which its handler's saga may not have started."""
     links = view.saga.links
-    return links is not None and view.plan.on_dead_letter is not None and links.notified < len(view.dead_letters)
+    return links is not None and links.notified < len(view.dead_letters) and handler_of(view.saga) is not None
 
 
 def owes_delivery(view: SagaView) -> bool:

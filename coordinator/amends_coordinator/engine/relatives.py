@@ -93,11 +93,15 @@ class Relatives:
         if stored is None:
             span_id = attempt_span_id(parent, *call.key, call.attempt)
             request = self._request(parent, link, call.child_id, plan.definition, call.request, span_id=span_id)
-            request = replace(request, input=await self._complete_input(request, plan))
+            request = replace(
+                request, input=await self._complete_input(request, plan), handler=children.handler_of(parent)
+            )
             self._check_participants(request)
             if aborter:  # The aborted row keeps out an earlier start whose commit is still under way.
                 request = replace(request, abort=abort_failure(aborter.reason, self._context.clock.now()))
             await self._store(plan.definition)
+            if parent.plan.on_dead_letter is not None:  # any node must find it, even after the parent is purged
+                await self._store(parent.plan.on_dead_letter)
             stored = (await self._runner.start(request)).stored
         if not guards.is_own_child(stored.saga, link):
             return AttemptResult(outcome=Outcome.REJECTED, message=f"an unrelated saga has the id {call.child_id}")
@@ -132,16 +136,20 @@ class Relatives:
     async def deliver(self, saga: Saga) -> Links | None:
         view, links = SagaView(saga), saga.links or Links()
         with suppress(*_TEMPORARY):
-            if saga.plan.on_dead_letter is not None:
+            if children.owes_notice(view) and (handler := await self._handler_of(saga)) is not None:
                 for letter in tuple(saga.dead_letters)[links.notified :]:
                     label = f"dead-letter-{links.notified + 1}"
-                    await self._start_handler(saga, saga.plan.on_dead_letter, label, notice_of(saga, letter))
+                    await self._start_handler(saga, handler, label, notice_of(saga, letter))
                     links = replace(links, notified=links.notified + 1)
             if links.parent is not None and children.owes_report(view):
                 report = ChildReport(links.parent.step, links.parent.direction, children.result_of(saga))
                 await self._report(links.parent.saga_id, report)
                 links = replace(links, reported=children.status(view))
         return None if links == saga.links else links
+
+    async def _handler_of(self, saga: Saga) -> StoredDefinition | None:
+        inherited = saga.links and saga.links.handler
+        return await self._context.ledger.get_definition(*inherited) if inherited else saga.plan.on_dead_letter
 
     async def _start_handler(self, saga: Saga, definition: StoredDefinition, label: str, notice: bytes) -> None:
         await self._store(definition)

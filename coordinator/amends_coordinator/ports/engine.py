@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.ids import Metadata, SagaId
+from amends_coordinator.core.model.ids import DefinitionVersion, Metadata, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import NO_LABELS
 
@@ -68,7 +68,8 @@ class Actor:
 class StartRequest(Struct, frozen=True, kw_only=True):
     """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated.
 
-    With `abort`, the saga is stored as if it had been aborted before its first step.
+    With `abort`, the saga is stored as if it had been aborted before its first step. `handler` is what a child
+    inherits as `Links.handler`.
     """
 
     saga_id: SagaId | None
@@ -80,6 +81,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     baggage: str = ""
     metadata: Metadata = ()
     parent: Parent | None = None
+    handler: tuple[str, DefinitionVersion] | None = None
     abort: Failure | None = None
 
 

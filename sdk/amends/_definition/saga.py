@@ -638,7 +638,7 @@ class Saga(Generic[In, Out]):
         retry: Retry | None = None,
         participant: str = "",
     ) -> None:
-        """Name the step that is called for each dead letter that this saga opens, for example to page an operator.
+        """Name the step to call for each dead letter of this saga, and of its descendants that have no handler.
 
         The call is durable, has its own idempotency key, and never changes the saga's outcome.
 

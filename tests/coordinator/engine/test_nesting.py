@@ -5,13 +5,15 @@ from datetime import timedelta
 
 import pytest
 
-from amends import Saga
+from amends import Retry, Saga
+from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.engine.test_children import start
-from tests.coordinator.engine.test_cluster import ACTOR, in_cluster
+from tests.coordinator.engine.test_cluster import ACTOR, in_cluster, takes
+from tests.support.engine.rig import REFUSED
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
@@ -187,3 +189,37 @@ async def test_default_timeout_calls_no_operator_for_a_pivot_that_is_within_its_
 async def test_explicit_timeout_undoes_a_slow_child(cluster):
     assert await approve_late(cluster, above(slow_child(), timeout=5.5 * HOUR)) == ["kid/compensation#1"]
     assert cluster.saga().failure.reason == "TIMED_OUT"
+
+
+def stuck():
+    saga = new("stuck")
+    saga.retriable("send", Do(name="send"), retry=Retry(maximum_refusal_count=1))
+    return saga
+
+
+@pytest.mark.parametrize(
+    ("handlers", "called"),
+    [("parent", "parent"), ("parent middle", "middle"), ("parent middle stuck", "stuck"), ("", None)],
+)
+@pytest.mark.parametrize("is_detached", [False, True])
+@in_cluster
+async def test_nearest_handler_is_called_once(cluster, handlers, called, is_detached):
+    """S2. The handler fails too, and its own dead letter calls nobody. Its node did not start the family."""
+    first, child, middle = await cluster.add(takes(100)), stuck(), new("middle")
+    saga = new("parent")
+    for each in (child, middle, saga):
+        if each.name in handlers:
+            each.on_dead_letter(Do(name="page"), retry=Retry(maximum_refusal_count=1))
+    middle.retriable("kid", child.detached(middle.input) if is_detached else child(middle.input))
+    saga.pivot("kid", middle(saga.input))
+    await start(first, saga)
+    await asyncio.sleep(1)
+    first.ledger.is_down = True
+    second = await cluster.add(lambda _: asyncio.sleep(0, REFUSED))
+    await wait(10 * MINUTE)
+    (letter,) = cluster.saga("s~kid~kid").dead_letters
+    pages = [cluster.saga(each) for each in cluster.store.records if "dead-letter" in each]
+    notices = [(each.plan.name, DeadLetterNotice.FromString(each.input).dead_letter_id) for each in pages]
+    assert notices == ([(f"dead-letter::{called}", letter.id)] if called else [])
+    assert sum("on_dead_letter" in call.key for call in second.participants.calls) == len(notices)
+    assert cluster.saga("s~kid~kid").format == (6 if called in ("parent", "middle") else 5)

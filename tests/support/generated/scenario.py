@@ -246,7 +246,7 @@ class Saga:
             return self.handler and Saga(self.name, (self.handler,), tenant=self.tenant, operator=self.operator)
         step = next((step for step in self.steps if name in step.names), None)
         child = step and (step.child if role == "action" else step.undo_child)
-        return child and replace(child, tenant=self.tenant)
+        return child and replace(child, tenant=self.tenant, handler=child.handler or self.handler)
 
     def all_steps(self):
         """Yield the steps of the saga, its handler and its descendants."""

@@ -14,6 +14,7 @@ DELIVERY_SAMPLE = (
     *(DeliveryScenario(shape, 1) for shape in ("C", "R", "C@")),
     DeliveryScenario("O", 1, follow_up=True),
     DeliveryScenario("C", 1, is_awaited=False),
+    DeliveryScenario("R", 1, inherits=True),
     DeliveryScenario("E", 1, by_client=True),
 )
 

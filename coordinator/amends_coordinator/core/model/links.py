@@ -6,7 +6,7 @@ from hashlib import sha256
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.ids import SagaId, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.states import ACTION, Direction
 
 MAX_ID_LENGTH = 128
@@ -35,11 +35,14 @@ class Links(Struct, frozen=True, kw_only=True):
     Attributes:
         reported: The last `children.status` that the parent has stored.
         notified: The number of dead letters, from the oldest, for which the handler's saga has started.
+        handler: The name and version of the stored definition that calls the nearest ancestor's dead letter handler,
+            if the saga has none of its own.
     """
 
     parent: Parent | None = None
     reported: str = ""
     notified: int = 0
+    handler: tuple[str, DefinitionVersion] | None = None
 
 
 class ChildFacts(Struct, frozen=True, kw_only=True):

@@ -56,6 +56,9 @@ LINK_FORMAT = 5
 LONG_SLEEP_FORMAT = 6
 """Adds a sleep from data that outlasts the timeout. An older node would shorten the deadline that it has postponed."""
 
+HANDLER_FORMAT = 6
+"""Adds `Links.handler`, which an older node would drop."""
+
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
 

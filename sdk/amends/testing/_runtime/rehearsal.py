@@ -406,7 +406,7 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     if record is None:
         return True
     saga = record.stored.saga
-    if saga.plan.on_dead_letter is not None and saga.dead_letters:
+    if saga.dead_letters and (saga.plan.on_dead_letter or (saga.links and saga.links.handler)):
         has_started_all = saga.links is not None and saga.links.notified == len(saga.dead_letters)
         if not (has_started_all and all(is_settled(store, each) for each in _handler_sagas(store, saga_id))):
             return False

@@ -69,10 +69,11 @@ class DeliveryScenario:
     by_client: bool = False
     is_awaited: bool = True
     has_handler: bool = True
+    inherits: bool = False
 
     def __str__(self):
         options = {"follow-up": self.follow_up, "by client": self.by_client}
-        options |= {"detached": not self.is_awaited, "no handler": not self.has_handler}
+        options |= {"detached": not self.is_awaited, "no handler": not self.has_handler, "inherited": self.inherits}
         return ", ".join((f"deliveries {self.shape} faults={self.faults}", *filter(options.get, options)))
 
 
@@ -84,6 +85,7 @@ DELIVERY_SCENARIOS = (
     DeliveryScenario("(R|R)", 2),
     DeliveryScenario("O", 2, follow_up=True),
     DeliveryScenario("R", 2, is_awaited=False),
+    DeliveryScenario("R", 2, inherits=True),
     DeliveryScenario("C@", 2),
     DeliveryScenario("R@", 2, has_handler=False),
     DeliveryScenario("C", 2, by_client=True),
@@ -148,8 +150,9 @@ def _first_state(scenario):
     else:
         saga = new_saga(plan_of(Scenario(shape=scenario.shape, lookup=False, follow_up=scenario.follow_up)))
         parent = replace(model.LINK, is_awaited=scenario.is_awaited)
-    plan = with_fields(saga.plan, on_dead_letter=DEFINITION if scenario.has_handler else None)
-    saga = children.with_links(replace(saga, plan=plan), parent)
+    plan = with_fields(saga.plan, on_dead_letter=DEFINITION if scenario.has_handler and not scenario.inherits else None)
+    inherited = (DEFINITION.name, DEFINITION.version) if scenario.inherits else None
+    saga = children.with_links(replace(saga, plan=plan), parent, inherited)
     return State(decide(saga, Started(moment(0))).saga, 0, scenario.faults)
 
 
@@ -239,7 +242,7 @@ def _decided(state, cause):
     is_asked = Deliver() in decision.effects
     if is_asked and delivery is None:
         view = SagaView(saga)
-        letter_ids = tuple(each.id for each in saga.dead_letters) if saga.plan.on_dead_letter else ()
+        letter_ids = tuple(each.id for each in saga.dead_letters) if children.handler_of(saga) else ()
         report = children.result_of(saga) if children.owes_report(view) else None
         delivery = Delivery(letter_ids, report, children.status(view), saga.links)
     after = state._replace(saga=saga, now=cause.at.now, delivery=delivery)
@@ -249,7 +252,7 @@ def _decided(state, cause):
 def _is_behind(saga):
     """Whether the saga's links lack a dead letter, its final state, or the fact that it needs an operator."""
     links = saga.links
-    if saga.plan.on_dead_letter is not None and links.notified < len(saga.dead_letters):
+    if (saga.plan.on_dead_letter or links.handler) and links.notified < len(saga.dead_letters):
         return True
     if links.parent is None or not links.parent.is_awaited:
         return False
