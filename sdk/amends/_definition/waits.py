@@ -10,7 +10,8 @@ from amends._definition.definition import duration_message
 from amends._definition.descriptors import descriptor_of
 from amends._definition.options import check_duration
 from amends._definition.payloads import message_class
-from amends._definition.references import Source, source_of
+from amends._definition.references import STRING, Source, source_of
+from amends._shared.payloads.rules import OFFSET_DATETIME, field_rule
 from amends._shared.waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2 as pb
@@ -47,7 +48,9 @@ def sleep_form(duration: Any, until: object, where: str) -> tuple[pb.Step, list[
 
 
 def _time_source(source: Source, python_type: str, message: str, where: str) -> pb.TimeSource:
-    if source.shape.text != f"message google.protobuf.{message}" or not source.path:
+    rule = field_rule(source.fields[-1]) if source.fields and source.shape == STRING else None
+    has_offset = message == "Timestamp" and rule is not None and rule.value.constraints == OFFSET_DATETIME
+    if not (has_offset or source.shape.text == f"message google.protobuf.{message}") or not source.path:
         raise DefinitionError(
             f"{where}: {source} is of type {source.shape.text}, but this sleep needs a field that is a {python_type} or"
             f" a google.protobuf.{message}. Pass a length as the second argument, and an end as until="

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
@@ -15,6 +15,7 @@ from amends import (
     DefinitionError,
     InvalidDefinitionError,
     InvalidRequestError,
+    OffsetDatetime,
     OnUnknown,
     Retry,
     Saga,
@@ -347,3 +348,23 @@ async def test_a_sleep_from_data_postpones_the_default_timeout_after_the_pivot(r
     assert (depot.counts, (rehearsal.now - began).days) == ({"told Oslo": 1}, 32)
     with pytest.raises(InvalidRequestError, match="grace would sleep beyond the limit of 366 days"):
         await rehearsal.client.start(saga, Reminder(began, 367 * DAY))
+
+
+@dataclass
+class Meeting:
+    title: str
+    begin: OffsetDatetime
+
+
+@rehearsed
+async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
+    saga, began = Saga("meeting", input=Meeting, timeout=3 * DAY), rehearsal.now
+    with pytest.raises(DefinitionError, match="of type string"):
+        saga.sleep("wrong", until=saga.input.title)
+    with pytest.raises(DefinitionError, match="needs a field that is a timedelta"):
+        saga.sleep("wrong", saga.input.begin)
+    saga.sleep("until_begin", until=saga.input.begin)
+    saga.pivot("tell", Depot.tell(OSLO))
+    await rehearsal.run(saga, Meeting("review", (began + DAY).astimezone(timezone(timedelta(hours=-8)))))
+    assert depot.counts == {"told Oslo": 1}
+    assert timedelta() <= rehearsal.now - began - DAY < MINUTE
