@@ -144,6 +144,19 @@ def test_command_request_and_output(
     assert api.operator_requests == [request_sent]
 
 
+@pytest.mark.parametrize(("is_retrying", "result"), [(False, "no retries are scheduled"), (True, "due now")])
+def test_run_now_says_when_a_sleep_ends(api: SagaApi, runner: CliRunner, is_retrying: bool, result: str) -> None:
+    saga = api.sagas["order-1043"] = stuck_saga()
+    saga.state = saga.STATE_RUNNING
+    del saga.intents[:]
+    end = {"seconds": 4_102_444_800 + 86_400 * 180}
+    saga.intents.add(step="nap", state="STATE_WAITING", sleep_duration={"seconds": 60}, next_attempt_time=end)
+    if is_retrying:
+        saga.intents.add(step="pay", state="STATE_PENDING")
+    done = runner.invoke(app, ["saga", "run-now", "order-1043", "--coordinator", api.address])
+    assert f"saga order-1043: {result}, and step nap still sleeps until 2100-06-" in done.stdout
+
+
 def test_run_now_without_scheduled_retries(api: SagaApi, runner: CliRunner) -> None:
     saga = stuck_saga()
     saga.state = saga.STATE_COMPENSATION_FAILED

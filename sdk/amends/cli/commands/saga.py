@@ -10,8 +10,9 @@ import typer
 from amends._client.handle import wait_for_outcome
 from amends._operator.errors import CommandError
 from amends._operator.filters import read_headers, read_labels
+from amends._operator.labels import is_sleep
 from amends._operator.payloads import SagaEncoder, pack_payload, read_payload
-from amends._shared.formats import cut
+from amends._shared.formats import cut, instant
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import (
@@ -200,12 +201,17 @@ def signal(
 
 @saga_commands.command()
 def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
-    """Run a saga's scheduled retries immediately."""
+    """Run a saga's scheduled retries immediately. A sleep keeps its end."""
     before = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
     request = RunSagaNowRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     saga = call(coordinator, lambda api: api.operator.RunSagaNow, request).saga
     wait = wait_text(next((each for each in before.intents if each.waits_for), before))
     result = f"due now, but still {wait}" if wait else "due now"
+    sleeps = [each for each in before.intents if is_sleep(each) and each.state == each.STATE_WAITING]
+    if sleeps:
+        ends = (f"step {each.step} still sleeps until {instant(each.next_attempt_time)}" for each in sleeps)
+        has_calls = any(each.state == each.STATE_PENDING for each in before.intents)
+        result = ", and ".join((result if has_calls else "no retries are scheduled", *ends))
     _report(saga, "no retries are scheduled" if saga.state == Saga.STATE_COMPENSATION_FAILED else result)
 
 
