@@ -23,7 +23,8 @@ from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
-from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.model.plan import SleepPlan
+from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.announcements import Announcement
@@ -38,7 +39,7 @@ from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.telemetry.logs import LogTelemetry
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
     import grpc
     import grpc.aio
@@ -61,6 +62,7 @@ __all__ = [
     "RehearsedCoordinator",
     "RehearsedIds",
     "RehearsedParticipant",
+    "sleeps_ending_before",
 ]
 
 T = TypeVar("T")
@@ -298,3 +300,13 @@ def _announcement(participant: RehearsedParticipant) -> Announcement:
         address=f"{participant.name}:0",
         capacity=0,
     )
+
+
+def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[str, str]]:
+    """Yield the saga and the step of each sleep that has ended, and whose `until` field is earlier than `time`."""
+    for saga in (record.stored.saga for record in store.records.values()):
+        for name in sorted(saga.plan.sleeps):
+            sleep, action = saga.plan.by_name[name].form, saga.intent(name, ACTION)
+            read_us = sleep.read_us if isinstance(sleep, SleepPlan) and sleep.is_until else None
+            if read_us and action and action.state is IntentState.SUCCEEDED and read_us(saga.payloads) < time:
+                yield saga.id, name

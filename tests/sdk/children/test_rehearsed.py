@@ -368,3 +368,14 @@ async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
     await rehearsal.run(saga, Meeting("review", (began + DAY).astimezone(timezone(timedelta(hours=-8)))))
     assert depot.counts == {"told Oslo": 1}
     assert timedelta() <= rehearsal.now - began - DAY < MINUTE
+
+
+def test_a_rehearsal_says_why_it_skipped_a_sleep(caplog):
+    @rehearsed
+    async def scenario(rehearsal, depot):
+        await rehearsal.run(reminder, Reminder(datetime(2030, 1, 1, tzinfo=UTC), MINUTE), saga_id="real")
+        await rehearsal.run(reminder, Reminder(rehearsal.now + MINUTE, MINUTE), saga_id="virtual")
+
+    scenario()
+    (warning,) = (each.getMessage() for each in caplog.records if each.name == "amends.testing")
+    assert warning.startswith("step 'until_due' of saga 'real' did not sleep, because its time is before 1 January")

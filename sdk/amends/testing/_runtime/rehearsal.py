@@ -6,6 +6,7 @@ Handlers run behind the SDK's dispatch code and receive the same metadata as in 
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -47,6 +48,7 @@ from amends_coordinator.rehearsal import (
     RehearsedClock,
     RehearsedCoordinator,
     RehearsedIds,
+    sleeps_ending_before,
 )
 
 if TYPE_CHECKING:
@@ -84,6 +86,11 @@ SETTINGS: Mapping[str, float] = {
 
 _MICROSECOND = timedelta(microseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_BEGIN_INSTANT = Instant((BEGIN - _EPOCH) // _MICROSECOND)
+_SKIPPED_SLEEP = (
+    "step %r of saga %r did not sleep, because its time is before 1 January 2100 UTC, where virtual time begins;"
+    " give it a later time, such as Rehearsal.now plus a delay"
+)
 
 
 class Orphans(StrEnum):
@@ -151,8 +158,7 @@ class Rehearsal:
         self._restarted = restarted
         self._store = MemoryStore()
         self._journal = Journal()
-        begin = Instant((BEGIN - _EPOCH) // _MICROSECOND)
-        self._clock = RehearsedClock(loop.time, begin=begin, seed=f"{loop.seed} chance")
+        self._clock = RehearsedClock(loop.time, begin=_BEGIN_INSTANT, seed=f"{loop.seed} chance")
         self._ids = RehearsedIds(f"{loop.seed} ids")
         self._start_count = 0
         self._incarnation: _Incarnation | None = None
@@ -174,6 +180,8 @@ class Rehearsal:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._close()
+        for saga_id, step in sleeps_ending_before(self._store, _BEGIN_INSTANT):
+            logging.getLogger("amends.testing").warning(_SKIPPED_SLEEP, step, saga_id)
         failures = [str(entry.what) for entry in self.journal if isinstance(entry.what, CoordinatorFailed)]
         if failures and error is None:
             raise CoordinatorFailedError("\n".join((*failures, self.timeline())))
