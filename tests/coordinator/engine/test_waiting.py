@@ -346,6 +346,24 @@ async def test_outage_and_hold_leave_the_backlog_untouched(cluster):
     assert {cluster.saga(each).state for each in ids} == {SagaState.COMMITTED}
 
 
+@pytest.mark.parametrize("successor", ["steps", "renamed"])
+@pytest.mark.parametrize("saga", [mail(), sale(then_mail=True)], ids=["first step", "later step"])
+@in_cluster
+async def test_participant_restart_leaves_the_backlog_untouched(cluster, saga, successor):
+    room = Mailroom(0)
+    node = await room.join(cluster)
+    ids, names = await start(node, saga, 2 * ROOM), node.engine._context.directory.names
+    versions = {each: cluster.store.records[each].stored.version for each in ids[ROOM:]}
+    answer, node.participants.answer = node.participants.answer, lambda _: asyncio.sleep(0, NOT_SENT)
+    names["waiting.Post"], room.capacity = [], 1
+    await asyncio.sleep(20)
+    assert {each: cluster.store.records[each].stored.version for each in versions} == versions
+    assert call_of(cluster, ids[0]).last_error
+    names["waiting.Post"], room.capacity, node.participants.answer = [successor], 50, answer
+    await asyncio.sleep(30)
+    assert sorted(room.received) == ids
+
+
 @in_cluster
 async def test_only_a_waiting_retry_is_stalled(cluster):
     room = Mailroom(1)

@@ -15,8 +15,11 @@ from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
 from amends_coordinator.engine.execution.quota_keys import QuotaKey
 from amends_coordinator.ports.ledger import ClaimQuota, LedgerUnavailableError, UnreadableSagaError
 from amends_coordinator.ports.ledger.waiting import WaitKind
+from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
@@ -162,7 +165,8 @@ class Sweeper:
         quotas, holds = context.quotas, context.holds
         # A hold is no outage, and a call that had no target gets one once a single participant serves its service.
         quotas.forget_silence(lambda name: bool(holds.covering("", name)) or len(context.directory.serving(name)) == 1)
-        room = {key: 0 if holds.covering("", key.participant) else free for key, free in quotas.begin_claim().items()}
+        heads = quotas.begin_claim()
+        room = {key: 0 if self._is_paused(key, heads) else free for key, free in heads.items()}
         left = {key.queue: free for key, free in room.items()}
         quota = ClaimQuota(each=max(1, context.settings.max_running_sagas // 2), each_line=LEAST_REFILL, left=left)
         quota = holds.restrict(self._supervisor.probation.restrict(quota))
@@ -185,6 +189,19 @@ class Sweeper:
         if memory.large_backlogged and memory.large.room_bytes > 0:  # memory was freed during the claim
             self.sweep_soon()
         return claimed
+
+    def _is_paused(self, head: QuotaKey, heads: Container[QuotaKey]) -> bool:
+        """Whether a line's sagas stay in the ledger, because its participant is on hold or has left.
+
+        While no participant serves a service, a loaded saga only moves to the line of calls without a target, and later
+        back. Those that are there already report the outage. So a restart does not rewrite a whole backlog.
+        """
+        if self._context.holds.covering("", head.participant):
+            return True
+        service = service_of(head.method)
+        if head.until_silent or head.participant == service or self._context.directory.serving(service):
+            return False
+        return head._replace(participant=service) in heads
 
     async def _adopt(self, stored: StoredSaga) -> None:
         try:
