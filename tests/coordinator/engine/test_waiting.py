@@ -4,6 +4,7 @@ The tests run in virtual time. `Mailroom` limits the method `Send`, and `Sell` o
 """
 
 import asyncio
+import itertools
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -63,8 +64,8 @@ class Mailroom:
         self.capacity, self.limited, self.full = capacity, limited, full
         self.replies, self.received = [], []
 
-    async def join(self, cluster, **settings):
-        node = await cluster.add(self._answer, max_running_sagas=ROOM, **settings)
+    async def join(self, cluster, room=ROOM, **settings):
+        node = await cluster.add(self._answer, max_running_sagas=room, **settings)
         node.engine._context.directory.names["steps"] = []  # a participant, not a service that someone serves
 
         def full(line):
@@ -174,6 +175,27 @@ async def test_restart_loads_only_a_few_sagas_of_a_backlog_and_suspects_none(clu
         await asyncio.sleep(LEASE_S + 5)
         assert write_count(cluster) - before <= 2 * LEAST_REFILL
     assert not any(cluster.saga(each).dead_letters or cluster.store.records[each].stored.crash_count for each in ids)
+
+
+@in_cluster
+async def test_backlog_of_a_stopped_node_does_not_starve_behind_steady_load(cluster):
+    """The workers keep the survivor's head from running low, and are too few to fill it."""
+    stopping = await Mailroom(0).join(cluster)
+    ids = await start(stopping, mail(), HEAD, "old")
+    survivor = await Mailroom(1).join(cluster, room=10 * ROOM)
+
+    async def work(worker):
+        for number in itertools.count():
+            (saga_id,) = await start(survivor, mail(), prefix=f"new-{worker}-{number}-")
+            await survivor.engine.wait(saga_id, timeout_s=600)
+
+    workers = [asyncio.create_task(work(each)) for each in range(3 * HEAD)]
+    await asyncio.sleep(2)
+    await kill(stopping)
+    await asyncio.sleep(LEASE_S + 6 * HEAD)
+    for worker in workers:
+        worker.cancel()
+    assert {cluster.saga(each).state for each in ids} == {SagaState.COMMITTED}
 
 
 @in_cluster
