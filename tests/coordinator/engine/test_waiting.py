@@ -5,7 +5,7 @@ The tests run in virtual time. `Mailroom` limits the method `Send`, and `Sell` o
 
 import asyncio
 import itertools
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 import pytest
@@ -16,7 +16,9 @@ from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
+from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
 from amends_coordinator.ports.engine import StartRequest
+from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from amends_coordinator.ports.participants import Full
@@ -384,6 +386,18 @@ async def test_participant_restart_leaves_the_backlog_untouched(cluster, saga, s
     names["waiting.Post"], room.capacity, node.participants.answer = [successor], 50, answer
     await asyncio.sleep(30)
     assert sorted(room.received) == ids
+
+
+@pytest.mark.parametrize(("reason", "is_throttled"), [(CODE_MISMATCH + "1", False), ("", True)])
+@in_cluster
+async def test_calls_that_need_other_code_do_not_throttle_their_participant(cluster, reason, is_throttled):
+    room = Mailroom(1)
+    room.replies = [replace(NOT_SENT, reason=reason)] * 1_000
+    node = await room.join(cluster)
+    await start(node, mail(), 5)
+    await asyncio.sleep(30)
+    served = node.engine._context.quotas._quota(QuotaKey("steps", Reach.SERVED, is_large=False))
+    assert bool(served.silence.throttle) == is_throttled
 
 
 @in_cluster

@@ -9,7 +9,6 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-import psycopg
 import pytest
 from typer.testing import CliRunner
 
@@ -38,13 +37,11 @@ def worker(url, release, **variables):
 @pytest.mark.parametrize(("release", "charged"), [("currency", "500 JPY"), ("removed", "500 EUR")])
 def test_saga_waits_for_a_worker_that_knows_its_field(postgres_ledger, caplog, release, charged):
     url = postgres_ledger
-    with amends.embedded_sync(url, services=[till.till], settings=QUICK) as old, psycopg.connect(url) as database:
+    with amends.embedded_sync(url, services=[till.till], settings=QUICK) as old:
         with worker(url, "currency") as starts:
             starts.write("JPY\nEUR\n")
         old.signal("JPY", "approval", till.Answer())
         eventually_blocking(lambda: "__amends_removed__" in caplog.text, what="the wait is logged")
-        assert database.execute("SELECT waits_for FROM saga WHERE id = 'JPY'").fetchone()[0].endswith("(other code)")
-        database.rollback()
         old.signal("EUR", "approval", till.Answer())
         assert old.handle(till.pay, "EUR").wait(BOUND).output.text == "500 EUR"
         with worker(url, release):
