@@ -304,7 +304,7 @@ class SqlLedger:
 
     async def append(self, write: Write) -> int:
         saga, version = write.saga, write.seen_version + 1
-        size_bytes = state_bytes(saga)
+        size_bytes = write.size_bytes or state_bytes(saga)
         verdict = await self._opened().writer.append(write, version, size_bytes)
         if verdict is not WRITTEN and verdict is not Verdict.WRITTEN_EARLIER:
             raise SupersededError(await self._reload(saga.id))

@@ -157,6 +157,7 @@ class Write(Struct, frozen=True, kw_only=True):
             set none, so that nothing delays them.
         is_signal: The command only stores the response of its one intent. It also applies to a newer version, if the
             saga still runs and the step still lacks its signal. A busy fan-out would otherwise win every race.
+        size_bytes: The saga's `sizes.state_bytes`, if the writer has measured it already.
     """
 
     saga: Saga
@@ -166,6 +167,7 @@ class Write(Struct, frozen=True, kw_only=True):
     steps: tuple[AddedStep, ...] = ()
     waits_for: WaitReason | None = None
     is_signal: bool = False
+    size_bytes: int = 0
 
     @property
     def client_participants(self) -> list[str]:
