@@ -260,4 +260,5 @@ async def rig(
             await ledger.close()
     left = asyncio.all_tasks() - before - {running}
     assert not (check_leaks and left), f"left behind: {left}"
-    assert not (participants.slots or engine._context.quotas.saga_count), "a slot or a place in a quota has leaked"
+    assert not participants.slots, "a slot has leaked"
+    assert not engine._context.quotas.saga_count, "a place in a quota has leaked"
