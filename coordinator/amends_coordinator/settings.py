@@ -167,7 +167,7 @@ class Settings(BaseSettings):
     """A TOML file of static participants to register at every start."""
 
     max_running_sagas: int = Field(default=10_000, ge=1, le=1_000_000)
-    """The maximum number of sagas in memory, at most half of them for one participant. Others wait in the ledger."""
+    """The maximum number of sagas in memory. One participant's calls get at most half. Others wait in the ledger."""
 
     max_running_bytes: int = Field(default=96 << 20, ge=1 << 20, le=1 << 40)
     """The total size of the sagas in memory, up to two thirds of it for sagas above 64 KiB. Others wait in the ledger.

@@ -38,8 +38,8 @@ class Job:
     def wait_for(self, text):
         self.wait_until(lambda: text in self.output, repr(text))
 
-    def finish(self, status=0):
-        assert self.process.wait(TIMEOUT_S) == status, self.output
+    def finish(self, status=0, bound_s=TIMEOUT_S):
+        assert self.process.wait(bound_s) == status, self.output
         return self.output
 
     def stop(self):

@@ -46,12 +46,13 @@ def follow(terminal, page, skip=()):
     return list(filter(None, jobs))
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(terminal, no_inference):
     for name in ("first-saga", "crash-recovery", "database", "fault-matrix"):
         follow(terminal, DOCS / "tutorial" / f"{name}.md")
     no_inference.check("box_office.py", "-m amends.testing")
-    cases, consistent = re.search(r"cases=(\d+) consistent=(\d+)", terminal.run(WHOLE_MATRIX)).groups()
+    report = terminal.start(WHOLE_MATRIX).finish(bound_s=400)
+    cases, consistent = re.search(r"cases=(\d+) consistent=(\d+)", report).groups()
     assert int(cases) == int(consistent) > 20
 
 

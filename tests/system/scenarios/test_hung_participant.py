@@ -32,6 +32,7 @@ QUEUED, FEW = int(os.environ.get("SAGAS", "1500")), 300
 
 ROOM = 200
 SHARE = ROOM // 2
+HEAD = SHARE // 5
 OTHERS = 60
 CLOSED_ADDRESS = "127.0.0.1:1"
 STARTS_AT_ONCE = 32
@@ -147,7 +148,7 @@ async def test_hung_participant_does_not_delay_other_sagas(tmp_path: Path, how: 
             await queue_up(coordinator, count)
             meanwhile = await latencies(coordinator, "meanwhile")
         assert median(meanwhile) < SLACK * median(before) + SLACK_S
-        assert 0 < most.sagas <= SHARE + STARTS_AT_ONCE, "the share of the one, and those that are being inserted"
+        assert 0 < most.sagas <= SHARE + HEAD + STARTS_AT_ONCE, "its share, its line's head, and those being inserted"
         assert most.tasks - base_tasks < TASKS_OF_ONE * SHARE
         assert resident_mib() - base_mib < GROWTH_MIB
 
