@@ -111,8 +111,9 @@ class SagaSequence(NodeAgent):
     required_tools: Sequence[str] = ()
     """Names of tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool.
 
-    A call of a plain tool is judged by its steps from `current_saga()`. Of those named after it, such as "reserve_tea"
-    for `reserve`, the last must succeed. If it has none, it needs steps that are not read-only, and all must succeed.
+    A call of a plain tool is judged by its steps from `current_saga()`. The step with the tool's name must succeed.
+    Without one, the last step named after the tool must, such as "reserve_tea" for `reserve`. Without either, the call
+    needs steps that are not read-only, and all must succeed.
     """
     reset_keys: Sequence[str] = ()
     """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts."""
@@ -605,7 +606,7 @@ def _missing_tools(run: Run, required: Sequence[str], succeeded: list[str]) -> l
     done = {*stages.values()}
     for tool, *steps in run.tool_steps.values():
         # A tool may catch the rejection of its charge, and have a price or a log entry that succeeded.
-        named = [step for step in steps if is_named_after(tool, step)]
+        named = [slug(tool)] if slug(tool) in steps else [step for step in steps if is_named_after(tool, step)]
         if all(step in callers for step in named[-1:] or steps):
             done.add(tool)
     others = (name for name in required if name not in done)

@@ -89,6 +89,7 @@ def own_tool(name, *steps):
         ("direct", ["charge", "charge_preview", "charge_card!"], "charge", "compensated"),
         ("direct", ["charge", "price", "pay!"], "charge", "compensated"),
         ("direct", ["charge", "charge!", "log_decline"], "charge", "compensated"),
+        ("direct", ["charge", "charge!", "charge_log"], "charge", "compensated"),
         ("direct", ["charge", "pay!", "log_decline"], "charge", "compensated"),
         ("direct", ["preview", "charge_preview"], "charge", "compensated"),
         ("delegated", ["reserve", "reserve_tea"], "reserve", "committed"),
