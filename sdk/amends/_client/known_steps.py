@@ -21,12 +21,14 @@ class Claims:
     def __init__(self) -> None:
         self.listener: Callable[[str], None] | None = None
         """Called with each claimed step, in the task that claims it."""
-        self.guard: Callable[[str, bool], None] | None = None
-        """Called with each step and its `read_only` before its request is sent. It raises to refuse the step."""
+        self.guard: Callable[[str], None] | None = None
+        """Called with each step before its request is sent. It raises to refuse the step."""
         self.recorder: Callable[[str], Awaitable[None]] | None = None
         """Awaited with each step that has succeeded, before the code that requested it continues."""
         self.is_assumed = False
         """Whether a claim is only an assumption, which makes a commit unproven."""
+        self.read_only: set[str] = set()
+        """The read-only steps of this run and earlier ones."""
         self._claimed: set[str] = set()
         self._unseen: dict[str, None] = {}
         self._running: Counter[str] = Counter()
@@ -39,6 +41,7 @@ class Claims:
     def inherit(self, opened: OpenSagaResponse) -> None:
         """Record the steps of earlier runs that may have an effect."""
         self._unseen |= dict.fromkeys(steps_with_effects(opened))
+        self.read_only.update(opened.read_only_steps)
 
     def claim(self, names: Iterable[str]) -> None:
         for name in names:
@@ -54,7 +57,9 @@ class Claims:
     def requesting(self, name: str, *, read_only: bool, may_outlive: bool) -> Generator[None]:
         """Mark a step as running. `may_outlive` says that it can still take effect after the block is interrupted."""
         if self.guard:
-            self.guard(name, read_only)
+            self.guard(name)
+        if read_only:
+            self.read_only.add(name)
         self._running[name] += 1
         try:
             yield

@@ -47,7 +47,7 @@ from amends.adk._pipeline.sub_agents import asking, earlier_abort, in_order, is_
 from amends.adk._pipeline.unsent_messages import append_to_copy, cannot_repeat, earlier_context, has_stage
 from amends.adk._records.history import RUNNING, USER, Link, Record, descendants
 from amends.adk._records.keys import CLOSED, CONTINUES, GIVEN, IN_SAGA, LAYOUT, READ, STATE_KEYS, STEP
-from amends.adk._records.steps import Steps, call_digest, call_of, is_named_after, is_step_of, read_saga, slug
+from amends.adk._records.steps import Steps, call_digest, call_of, is_step_of, read_saga, slug
 from amends.adk._repairs.plugin import WATCHER, model_failure, observe_delegated, with_watcher
 from amends.adk._repairs.resume import load_invocation, reload_session
 from amends.adk._repairs.routing import hand_over, other_asker, prepare_router
@@ -111,9 +111,9 @@ class SagaSequence(NodeAgent):
     required_tools: Sequence[str] = ()
     """Names of tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool.
 
-    A call of a plain tool is judged by its steps from `current_saga()`. The step with the tool's name must succeed.
-    Without one, the last step named after the tool must, such as "reserve_tea" for `reserve`. Without either, the call
-    needs steps that are not read-only, and all must succeed.
+    A plain tool that requests several steps from `current_saga()` should give the deciding one its own name. Otherwise
+    a step that is not read-only must succeed, and each rejected step must be followed by a successful one of the same
+    method. If some of these steps are named after the tool, as "reserve_tea" is for `reserve`, only they are judged.
     """
     reset_keys: Sequence[str] = ()
     """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts."""
@@ -498,9 +498,11 @@ class SagaSequence(NodeAgent):
 
     async def _commit(self, run: Run) -> None:
         saga = run.saga
-        if missing := _missing_tools(run, self.required_tools, run.steps.succeeded()):
+        if missing := _missing_tools(run, self.required_tools, run.steps):
             # Only the coordinator lists the steps that the user's own code has added in this run.
-            missing = _missing_tools(run, missing, Steps(saga, await read_saga(saga)).succeeded())
+            recorded = Steps(saga, await read_saga(saga))
+            done = {tool for tool, *steps in run.tool_steps.values() if recorded.satisfy(tool, steps)}
+            missing = [name for name in _missing_tools(run, missing, recorded) if name not in done]
         if missing:
             await run.fail(f"required tools did not succeed: {', '.join(missing)}")
             return
@@ -598,19 +600,13 @@ class SagaSequence(NodeAgent):
         return new_event(ctx, EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None))
 
 
-def _missing_tools(run: Run, required: Sequence[str], succeeded: list[str]) -> list[str]:
+def _missing_tools(run: Run, required: Sequence[str], steps: Steps) -> list[str]:
     events = [*run.history.events(), *run.delegated]
     stages = {step: each.author for each in events if (step := (each.custom_metadata or {}).get(STEP))}
     tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
-    callers = {step: stages.get(step) or tools.get(call_of(step), "") for step in succeeded}
-    done = {*stages.values()}
-    for tool, *steps in run.tool_steps.values():
-        # A tool may catch the rejection of its charge, and have a price or a log entry that succeeded.
-        named = [slug(tool)] if slug(tool) in steps else [step for step in steps if is_named_after(tool, step)]
-        if all(step in callers for step in named[-1:] or steps):
-            done.add(tool)
-    others = (name for name in required if name not in done)
-    return [name for name in others if not any(is_step_of(name, *each) for each in callers.items())]
+    callers = {step: stages.get(step) or tools.get(call_of(step), "") for step in steps.succeeded()}
+    unstaged = (name for name in required if name not in stages.values())
+    return [name for name in unstaged if not any(is_step_of(name, *each) for each in callers.items())]
 
 
 def _error_of(outcome: Compensated | CompensationFailed, error: Exception | None) -> Exception:

@@ -51,6 +51,14 @@ async def undo(job: Job, response: Job | None) -> None:
 
 
 @jobs.step
+async def note(job: Job) -> None: ...
+
+
+@note.compensate
+async def erase(job: Job, response: None) -> None: ...
+
+
+@jobs.step
 async def echo(request: AuthorizeRequest) -> AuthorizeRequest:
     return request
 

@@ -19,7 +19,7 @@ from amends import AmendsError, StepRejected
 from amends.adk import _internals, _self_check, current_saga, saga_stage, saga_tool
 from amends.adk._records.history import ancestors
 from amends.adk._self_check import check_adk
-from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, note, rehearsed, work
 from tests.sdk.adk.test_routing import asking, router
 from tests.sdk.adk.test_stages import COMMITTED, stage
 
@@ -64,12 +64,16 @@ async def test_required_tool_needs_its_own_step(chat, pauses, kind, required, ra
 
 
 def own_tool(name, *steps):
-    """Return a plain tool that requests these steps. One that ends in "!" is rejected, and the tool catches that."""
+    """Return a plain tool that requests these steps. One that ends in "!" is rejected, and the tool catches that.
+
+    A step with "log" in its name calls another method, and one with "?" is read-only.
+    """
 
     async def tool() -> None:
         for step in steps:
+            method, job = note if "log" in step else work, Job("rejected" if step.endswith("!") else step)
             with suppress(StepRejected):
-                await current_saga().call(step.rstrip("!"), work, Job("rejected" if step.endswith("!") else step))
+                await current_saga().call(step.rstrip("!?"), method, job, read_only="?" in step)
 
     tool.__name__ = name
     return FunctionTool(tool)
@@ -82,7 +86,15 @@ def own_tool(name, *steps):
         ("direct", ["reserve", "reserve_tea"], "reserve", "committed"),
         ("direct", ["reserve", "tea", "cake"], "reserve", "committed"),
         ("direct", ["reserve", "reserve_tea!", "reserve_coffee"], "reserve", "committed"),
+        ("direct", ["reserve", "tea!", "coffee"], "reserve", "committed"),
         ("direct", ["reserve", "reserve_tea", "notify!"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea", "reserve_price?"], "reserve", "committed"),
+        ("direct", ["check", "check?"], "check", "committed"),
+        ("direct", ["charge", "price?"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview?"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview?", "pay!"], "charge", "compensated"),
+        ("direct", ["charge", "charge_card!", "charge_log"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview?!", "charge_log"], "charge", "compensated"),
         ("direct", ["reserve"], "reserve", "compensated"),
         ("direct", ["reserve", "tea!"], "reserve", "compensated"),
         ("direct", ["charge", "charge_preview", "charge!"], "charge", "compensated"),
@@ -107,17 +119,14 @@ async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, t
     assert (await chat.answer(0) if pauses else result) == (status, reason)
 
 
-@rehearsed
-async def test_required_tool_that_only_reads_has_not_succeeded(chat):
-    async def charge() -> None:
-        await current_saga().call("price", work, Job("price"), read_only=True)
-
-    order = chat.sequence(agent("clerk", ("charge", {}), tool=FunctionTool(charge)), required_tools=["charge"])
-    assert await chat.start(order, True) == ("compensated", "required tools did not succeed: charge")
-
-
 @pytest.mark.parametrize(
-    ("steps", "status"), [(["reserve_tea"], "committed"), (["reserve_tea!", "log_decline"], "compensated")]
+    ("steps", "status"),
+    [
+        (["reserve_tea"], "committed"),
+        (["reserve_tea!", "log_decline"], "compensated"),
+        (["reserve_tea!", "reserve_log"], "compensated"),
+        (["reserve_price?"], "compensated"),
+    ],
 )
 @rehearsed
 async def test_required_tool_counts_in_a_session_of_an_earlier_release(chat, steps, status):

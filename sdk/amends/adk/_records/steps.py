@@ -265,6 +265,14 @@ class Steps:
         inherited = {name for name, each in self.inherited.items() if each.state in _DONE}
         return [name for name in self._requests if name in self._responses or name in inherited]
 
+    def satisfy(self, tool: str, steps: list[str]) -> bool:
+        """Judge a plain tool's call by its steps. It may have caught the rejection of its charge, and logged that."""
+        succeeded = set(self.succeeded())
+        steps = [step for step in steps if step not in succeeded or step not in self._claims.read_only]
+        steps = [slug(tool)] if slug(tool) in steps else [step for step in steps if is_named_after(tool, step)] or steps
+        last_by_method = {self.inherited.get(step, Intent()).method: step for step in steps}
+        return bool(steps) and succeeded.issuperset(last_by_method.values())
+
     def step_of(self, request: Request) -> str:
         """Return the step that an earlier run has added for this call, or ""."""
         return next((name for name in self._requests if name.endswith(self._written(request) + request.call)), "")
@@ -286,7 +294,7 @@ class Steps:
     def mark_unproven(self) -> None:
         self._claims.is_assumed = True
 
-    def watch(self, on_request: Callable[[str, bool], None], on_claim: Callable[[str], None]) -> None:
+    def watch(self, on_request: Callable[[str], None], on_claim: Callable[[str], None]) -> None:
         self._claims.guard, self._claims.listener = on_request, on_claim
 
     def record_with(self, recorder: Callable[[str], Awaitable[None]]) -> None:

@@ -112,23 +112,22 @@ def _requester() -> str:
     return delegate.call if delegate else agent.name if agent else ""
 
 
-def _add_tool_step(run: Run, name: str, read_only: bool) -> None:
+def _add_tool_step(run: Run, name: str) -> None:
     """Add a step to the `TOOL_STEPS` of each required tool whose own code is running."""
     if call_of(name) or (delegate := DELEGATE.get()) is None:
         return
     for call, tool in delegate.required.items():
-        if is_named_after(tool, name) or not read_only:
-            run.tool_steps[call] = [*run.tool_steps.get(call, [tool]), name]
-            run.unrecorded_calls.add(call)
+        run.tool_steps[call] = [*run.tool_steps.get(call, [tool]), name]
+        run.unrecorded_calls.add(call)
 
 
-def step_requested(run: Run, name: str, read_only: bool) -> None:
+def step_requested(run: Run, name: str) -> None:
     """Refuse a step of code that has started again and has visibly chosen differently."""
     reruns, turns = run.restarts.reruns, open_turns(run)
     has_effect = name not in run.steps.read_only
     is_new = has_effect and name not in run.requested and name not in run.steps.inherited
     run.requested.add(name)
-    _add_tool_step(run, name, read_only)
+    _add_tool_step(run, name)
     detour = ""
     if has_effect or not reruns.around(turns):  # A rerun reads again, and that is no other branch.
         detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
@@ -346,7 +345,8 @@ def load_tool_steps(run: Run) -> None:
     for metadata in (each.custom_metadata or {} for each in events):
         for step, call in metadata.get(RECEIVED, {}).items():
             if call in tools and is_named_after(tools[call], step):
-                run.tool_steps.setdefault(call, [tools[call], step])
+                named = [each for each in run.steps.inherited if is_named_after(tools[call], each)]
+                run.tool_steps.setdefault(call, [tools[call], *named])
         run.tool_steps |= metadata.get(TOOL_STEPS, {})
 
 
