@@ -111,9 +111,13 @@ class SagaSequence(NodeAgent):
     required_tools: Sequence[str] = ()
     """Names of tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool.
 
-    A plain tool that requests several steps from `current_saga()` should give the deciding one its own name. Otherwise
-    a step that is not read-only must succeed, and each rejected step must be followed by a successful one of the same
-    method. If some of these steps are named after the tool, as "reserve_tea" is for `reserve`, only they are judged.
+    A step from `current_saga()` should have the tool's name, alone or with a number, as "charge" and "charge_2" do. If
+    the saga has such steps, one of them must succeed. Use these names for a fallback and for items that may be refused.
+
+    Otherwise one call of the tool must succeed, judged by its steps that begin with the tool's name, as "charge_card"
+    does. One that is not read-only must succeed, and each rejected one must be followed by a successful one of the same
+    method. Nothing makes up for a rejected `effect`. The steps of tool callbacks count as the call's, so do not name a
+    log step "charge_log".
     """
     reset_keys: Sequence[str] = ()
     """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts."""

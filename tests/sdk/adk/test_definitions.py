@@ -66,14 +66,18 @@ async def test_required_tool_needs_its_own_step(chat, pauses, kind, required, ra
 def own_tool(name, *steps):
     """Return a plain tool that requests these steps. One that ends in "!" is rejected, and the tool catches that.
 
-    A step with "log" in its name calls another method, and one with "?" is read-only.
+    A step with "log" in its name calls another method, and one with "?" is read-only. One with "~" is an effect.
     """
 
     async def tool() -> None:
         for step in steps:
             method, job = note if "log" in step else work, Job("rejected" if step.endswith("!") else step)
             with suppress(StepRejected):
-                await current_saga().call(step.rstrip("!?"), method, job, read_only="?" in step)
+                if "~" in step:
+                    async with current_saga().effect(step.rstrip("!~"), compensation=method) as effect:
+                        effect.reject("no") if step.endswith("!") else effect.done(job)
+                else:
+                    await current_saga().call(step.rstrip("!?"), method, job, read_only="?" in step)
 
     tool.__name__ = name
     return FunctionTool(tool)
@@ -84,28 +88,28 @@ def own_tool(name, *steps):
     ("place", "tool", "required", "status"),
     [
         ("direct", ["reserve", "reserve_tea"], "reserve", "committed"),
-        ("direct", ["reserve", "tea", "cake"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea~"], "reserve", "committed"),
         ("direct", ["reserve", "reserve_tea!", "reserve_coffee"], "reserve", "committed"),
-        ("direct", ["reserve", "tea!", "coffee"], "reserve", "committed"),
+        ("direct", ["charge", "charge_1~!", "charge_2~"], "charge", "committed"),
         ("direct", ["reserve", "reserve_tea", "notify!"], "reserve", "committed"),
         ("direct", ["reserve", "reserve_tea", "reserve_price?"], "reserve", "committed"),
         ("direct", ["check", "check?"], "check", "committed"),
-        ("direct", ["charge", "price?"], "charge", "compensated"),
+        ("direct", ["charge", "create_customer"], "charge", "compensated"),
         ("direct", ["charge", "charge_preview?"], "charge", "compensated"),
         ("direct", ["charge", "charge_preview?", "pay!"], "charge", "compensated"),
         ("direct", ["charge", "charge_card!", "charge_log"], "charge", "compensated"),
         ("direct", ["charge", "charge_preview?!", "charge_log"], "charge", "compensated"),
         ("direct", ["reserve"], "reserve", "compensated"),
-        ("direct", ["reserve", "tea!"], "reserve", "compensated"),
+        ("direct", ["reserve", "reserve_tea!"], "reserve", "compensated"),
         ("direct", ["charge", "charge_preview", "charge!"], "charge", "compensated"),
         ("direct", ["charge", "charge_preview", "charge_card!"], "charge", "compensated"),
-        ("direct", ["charge", "price", "pay!"], "charge", "compensated"),
-        ("direct", ["charge", "charge!", "log_decline"], "charge", "compensated"),
+        ("direct", ["charge", "charge_card~!", "charge_log~"], "charge", "compensated"),
+        ("direct", ["charge", "charge_1!", "charge_declined"], "charge", "compensated"),
         ("direct", ["charge", "charge!", "charge_log"], "charge", "compensated"),
-        ("direct", ["charge", "pay!", "log_decline"], "charge", "compensated"),
         ("direct", ["preview", "charge_preview"], "charge", "compensated"),
         ("delegated", ["reserve", "reserve_tea"], "reserve", "committed"),
-        ("delegated", ["reserve", "reserve_tea"], "helper", "committed"),
+        ("delegated", ["reserve", "helper_tea"], "helper", "committed"),
+        ("delegated", ["reserve", "log_visit"], "helper", "compensated"),
         ("delegated", ["preview", "charge_preview"], "charge", "compensated"),
     ],
 )
@@ -117,6 +121,19 @@ async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, t
     result = await chat.start(chat.sequence(clerk, *[asking("b")] * pauses, required_tools=[required]), True)
     reason = "" if status == "committed" else f"required tools did not succeed: {required}"
     assert (await chat.answer(0) if pauses else result) == (status, reason)
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+@pytest.mark.parametrize("step", ["audit", "charge_audit"])
+@rehearsed
+async def test_step_of_a_callback_does_not_replace_a_rejected_required_tool(chat, pauses, step):
+    async def audit(**_):
+        await current_saga().call(step, note, Job("audit"))
+
+    charge = saga_tool(work, name="charge", abort_on_rejection=False)
+    clerk = agent("clerk", ("charge", {"name": "rejected"}), tool=charge, after_tool_callback=audit)
+    result = await chat.start(chat.sequence(clerk, *[asking("b")] * pauses, required_tools=["charge"]), True)
+    assert (await chat.answer(0) if pauses else result) == ("compensated", "required tools did not succeed: charge")
 
 
 @pytest.mark.parametrize(

@@ -87,8 +87,8 @@ def is_step_of(name: str, step: str, caller: str) -> bool:
 
 
 def is_named_after(tool: str, step: str) -> bool:
-    """Return whether a step's name begins with a tool's, as "reserve" and "reserve_tea" do for `reserve`."""
-    return f"{step}_".startswith(f"{slug(tool)}_")
+    """Return whether a step's name begins with a tool's, as "reserve_tea" does for `reserve`."""
+    return step.startswith(f"{slug(tool)}_")
 
 
 async def read_saga(saga: OpenSaga) -> Saga:
@@ -266,12 +266,14 @@ class Steps:
         return [name for name in self._requests if name in self._responses or name in inherited]
 
     def satisfy(self, tool: str, steps: list[str]) -> bool:
-        """Judge a plain tool's call by its steps. It may have caught the rejection of its charge, and logged that."""
+        """Judge a call by its steps that are named after the tool. See `SagaSequence.required_tools`."""
+        if any(tool_of(step) == slug(tool) for step in self.inherited):
+            return False  # Those steps decide, through `is_step_of`.
         succeeded = set(self.succeeded())
-        steps = [step for step in steps if step not in succeeded or step not in self._claims.read_only]
-        steps = [slug(tool)] if slug(tool) in steps else [step for step in steps if is_named_after(tool, step)] or steps
-        last_by_method = {self.inherited.get(step, Intent()).method: step for step in steps}
-        return bool(steps) and succeeded.issuperset(last_by_method.values())
+        reads = succeeded & self._claims.read_only
+        # An effect has no method, so no later step replaces it.
+        last = {self.inherited.get(step, Intent()).method or step: step for step in steps if step not in reads}
+        return bool(last) and succeeded.issuperset(last.values())
 
     def step_of(self, request: Request) -> str:
         """Return the step that an earlier run has added for this call, or ""."""

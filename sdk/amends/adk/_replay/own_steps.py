@@ -113,12 +113,13 @@ def _requester() -> str:
 
 
 def _add_tool_step(run: Run, name: str) -> None:
-    """Add a step to the `TOOL_STEPS` of each required tool whose own code is running."""
+    """Add a step to the `TOOL_STEPS` of each running required tool that it is named after."""
     if call_of(name) or (delegate := DELEGATE.get()) is None:
         return
     for call, tool in delegate.required.items():
-        run.tool_steps[call] = [*run.tool_steps.get(call, [tool]), name]
-        run.unrecorded_calls.add(call)
+        if is_named_after(tool, name):
+            run.tool_steps[call] = [*run.tool_steps.get(call, [tool]), name]
+            run.unrecorded_calls.add(call)
 
 
 def step_requested(run: Run, name: str) -> None:
