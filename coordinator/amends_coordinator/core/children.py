@@ -185,12 +185,18 @@ def parent_link(saga: Saga, call: Intent) -> Parent:
     )
 
 
-def with_links(saga: Saga, parent: Parent | None, handler: tuple[str, DefinitionVersion] | None = None) -> Saga:
+def with_links(
+    saga: Saga,
+    parent: Parent | None,
+    handler: tuple[str, DefinitionVersion] | None = None,
+    ancestors: tuple[str, ...] = (),
+) -> Saga:
     """Prepare a new saga that has a parent, or whose plan `needs_link_format`. `handler` is its nearest ancestor's."""
+    links = Links(parent=parent, ancestors=ancestors)
     if handler is not None and saga.plan.on_dead_letter is None:
-        return replace(saga, links=Links(parent=parent, handler=handler), format=HANDLER_FORMAT)
+        return replace(saga, links=replace(links, handler=handler), format=HANDLER_FORMAT)
     is_linked = parent is not None or saga.plan.on_dead_letter is not None
-    return replace(saga, links=Links(parent=parent) if is_linked else None, format=LINK_FORMAT)
+    return replace(saga, links=links if is_linked else None, format=LINK_FORMAT)
 
 
 def handler_of(saga: Saga) -> tuple[str, DefinitionVersion] | None:

@@ -71,9 +71,7 @@ class Relatives:
         self._reports: dict[SagaId, _Reports] = {}
 
     async def call(self, parent: Saga, call: Intent) -> AttemptResult:
-        hold = self._context.holds.covering(parent.plan.name, "")
-        if hold and not guards.must_abort_child(parent, call):  # a held abort would let the child reach its pivot
-            return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue.name}: {hold.reason}"))
+        """No hold applies. It would delay the child's timers, or let it reach its pivot after an abort."""
         try:
             return await self._call(parent, call)
         except PayloadError as error:
@@ -94,7 +92,10 @@ class Relatives:
             span_id = attempt_span_id(parent, *call.key, call.attempt)
             request = self._request(parent, link, call.child_id, plan.definition, call.request, span_id=span_id)
             request = replace(
-                request, input=await self._complete_input(request, plan), handler=children.handler_of(parent)
+                request,
+                input=await self._complete_input(request, plan),
+                handler=children.handler_of(parent),
+                ancestors=(*parent.ancestors, parent.plan.name),
             )
             self._check_participants(request)
             if aborter:  # The aborted row keeps out an earlier start whose commit is still under way.

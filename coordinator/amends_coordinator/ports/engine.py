@@ -68,8 +68,8 @@ class Actor:
 class StartRequest(Struct, frozen=True, kw_only=True):
     """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated.
 
-    With `abort`, the saga is stored as if it had been aborted before its first step. `handler` is what a child
-    inherits as `Links.handler`.
+    With `abort`, the saga is stored as if it had been aborted before its first step. A child inherits `handler`
+    and `ancestors`, which `Links` describes.
     """
 
     saga_id: SagaId | None
@@ -82,6 +82,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     metadata: Metadata = ()
     parent: Parent | None = None
     handler: tuple[str, DefinitionVersion] | None = None
+    ancestors: tuple[str, ...] = ()
     abort: Failure | None = None
 
 

@@ -160,13 +160,13 @@ async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
 
 
 @in_cluster
-async def test_hold_on_the_parent_keeps_its_child_from_starting(cluster):
+async def test_hold_on_the_parent_keeps_its_child_from_calling(cluster):
     node, key = await cluster.add(takes(1)), HoldKey(HoldScope.DEFINITION, "parent")
     await start(node)
     await asyncio.sleep(0.5)
     await node.engine.commands.place_hold(key, ACTOR)
     await asyncio.sleep(120)
-    assert list(cluster.store.records) == ["s"]
+    assert (cluster.saga("s~kid").state, node.participants.sides("s~kid")) == (SagaState.RUNNING, [])
     await node.engine.commands.release_hold(key, ACTOR)
     assert (await node.end("s")).saga.state is COMMITTED
 

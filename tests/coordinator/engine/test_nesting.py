@@ -135,6 +135,37 @@ async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
     assert (states(cluster), node.participants.calls) == ({COMPENSATED}, [])
 
 
+@pytest.mark.parametrize(("generations", "name"), [(1, "parent"), (2, "parent"), (2, "middle")])
+@in_cluster
+async def test_hold_on_a_definition_covers_its_running_descendants(cluster, generations, name):
+    node, key = await cluster.add(**SLOW), HoldKey(HoldScope.DEFINITION, name)
+    await start(node, family(generations))
+    await start(node, payment(), "alone")
+    await wait(MINUTE)
+    await node.engine.commands.place_hold(key, ACTOR)
+    await wait(30 * MINUTE)
+    child_id = "s" + "~kid" * generations
+    assert (node.participants.sides(child_id), cluster.saga("alone").state) == ([], COMMITTED)
+    assert cluster.store.records[child_id].waits_for == key.queue
+    await node.engine.commands.release_hold(key, ACTOR)
+    await wait(2 * MINUTE)
+    assert states(cluster) == {COMMITTED}
+
+
+@pytest.mark.parametrize("key", [EVERYTHING, HoldKey(HoldScope.DEFINITION, "parent")], ids=str)
+@in_cluster
+async def test_hold_does_not_delay_the_sleep_that_begins_a_child(cluster, key):
+    """The sleep would otherwise begin at the release, and end after the parent's timeout."""
+    node = await cluster.add(**SLOW)
+    await node.engine.commands.place_hold(key, ACTOR)
+    await start(node, family(1, timeout=20 * MINUTE))
+    await wait(15 * MINUTE)
+    assert node.participants.calls == []
+    await node.engine.commands.release_hold(key, ACTOR)
+    await wait(15 * MINUTE)
+    assert states(cluster) == {COMMITTED}
+
+
 def slow_child(sleep=3 * HOUR):
     saga = new("payment", timeout=4 * HOUR)
     saga.wait_for("approved", ScenarioInput)

@@ -37,12 +37,14 @@ class Links(Struct, frozen=True, kw_only=True):
         notified: The number of dead letters, from the oldest, for which the handler's saga has started.
         handler: The name and version of the stored definition that calls the nearest ancestor's dead letter handler,
             if the saga has none of its own.
+        ancestors: The definition names of the sagas above a child. A hold on any of them covers it.
     """
 
     parent: Parent | None = None
     reported: str = ""
     notified: int = 0
     handler: tuple[str, DefinitionVersion] | None = None
+    ancestors: tuple[str, ...] = ()
 
 
 class ChildFacts(Struct, frozen=True, kw_only=True):

@@ -416,6 +416,11 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
         return size + len(self.output) if self.output else size
 
     @property
+    def ancestors(self) -> tuple[str, ...]:
+        """See `Links.ancestors`."""
+        return () if self.links is None else self.links.ancestors
+
+    @property
     def begun(self) -> bool:
         """Whether the saga has had its first decision."""
         return self.state is not RUNNING or bool(self.intents)
