@@ -254,3 +254,42 @@ async def test_nearest_handler_is_called_once(cluster, handlers, called, is_deta
     assert notices == ([(f"dead-letter::{called}", letter.id)] if called else [])
     assert sum("on_dead_letter" in call.key for call in second.participants.calls) == len(notices)
     assert cluster.saga("s~kid~kid").format == (6 if called in ("parent", "middle") else 5)
+
+
+async def pause(node, time):
+    await node.engine.commands.place_hold(EVERYTHING, ACTOR, after_restore=True)
+    await wait(time)
+    await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+
+
+@pytest.mark.parametrize("minutes", [290, 310], ids=["before it expires", "after it began again"])
+@in_cluster
+async def test_default_timeout_waits_for_a_child_after_a_restore(cluster, minutes):
+    """S12. The pause outlasts the parent's whole timeout of 5 h, and leaves time for its later steps."""
+    node, saga = await cluster.add(**SLOW), above(slow_child())
+    saga.sleep("afterwards", 30 * MINUTE)
+    saga.pivot("ship", Do(name="ship"))
+    await start(node, saga)
+    await wait(3 * HOUR)
+    await node.engine.commands.signal("s~kid", ACTOR, step="approved", payload=b"")
+    await wait(minutes * MINUTE - 3 * HOUR)
+    await pause(node, 6 * HOUR)
+    await wait(40 * MINUTE)
+    assert states(cluster) == {SagaState.RUNNING}
+    await wait(80 * MINUTE)
+    assert (states(cluster), node.participants.sides("s")) == ({COMMITTED}, ["ship/action#1"])
+
+
+@in_cluster
+async def test_default_timeout_still_ends_a_parent_after_a_restore(cluster):
+    """By the clock, the child ends later than its timeout of 1 h. So its parent's 2 h begin again at that end."""
+    node, saga = await cluster.add(**SLOW), family(1)
+    saga.sleep("afterwards", 70 * MINUTE)
+    saga.wait_for("nobody", ScenarioInput, timeout=90 * MINUTE)
+    await start(node, saga)
+    await wait(5 * MINUTE)
+    await pause(node, 6 * HOUR)
+    await wait(120 * MINUTE)
+    assert cluster.saga().state is SagaState.RUNNING
+    await wait(15 * MINUTE)
+    assert (cluster.saga().state, cluster.saga().failure.reason) == (COMPENSATED, "TIMED_OUT")
