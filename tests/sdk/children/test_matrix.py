@@ -8,6 +8,8 @@ import pytest
 
 from amends import Committed, Compensated, DefinitionError, Saga
 from amends.testing import FaultMatrix, Scenario
+from amends_coordinator.core import children
+from amends_coordinator.engine import starter
 from tests.sdk.children.depot import (
     BRIEF,
     MINUTE,
@@ -117,6 +119,21 @@ def test_a_fault_reaches_its_saga(name, end):
     result = ORDER.run(f"order/{name}")
     assert (result.met, result.consistent) == (True, True), result.report()
     assert result.end.startswith(end)
+
+
+def test_a_child_must_call_the_handler_that_it_inherits(monkeypatch):
+    inner = Saga("inner", input=Parcel)
+    inner.retriable("tell", Depot.tell(inner.input), retry=BRIEF)
+    outer = Saga("outer", input=Parcel)
+    outer.retriable("inner", inner(outer.input))
+    outer.on_dead_letter(Depot.page)
+    matrix, case = (
+        FaultMatrix(outer, input=OSLO, world=world(["told Oslo"])),
+        "outer/inner~tell/action/refused-until-parked",
+    )
+    assert matrix.run(case).consistent
+    monkeypatch.setattr(starter, "with_links", lambda saga, parent, *_: children.with_links(saga, parent))
+    assert any(each.endswith("~inner has 1 dead letters and sent 0 notices") for each in matrix.run(case).findings)
 
 
 def test_a_bug_in_a_child_fails_the_parents_case():

@@ -397,7 +397,7 @@ class CaseRunner:
             self.add_finding(violation)
 
     async def _check_relatives(self, root: saga_pb2.Saga) -> None:
-        """Check the invariants of each descendant, and that every dead letter has called its saga's handler once."""
+        """Check the invariants of each descendant, and that every dead letter has called the nearest handler once."""
         relatives, sagas = self.script.relatives.values(), [(self._matrix.saga, root)]
         for each in list(relatives):
             saga = await self._environment.client.get(each.saga_id)
@@ -407,9 +407,12 @@ class CaseRunner:
                 sagas.append((each.saga, saga))
                 for violation in violations(self._history(each.saga, saga)):
                     self.add_finding(f"{each.saga_id}: {violation}")
-        for builder, saga in sagas:
+        handled: set[str] = set()
+        for builder, saga in sagas:  # a parent comes before its children
+            if builder.definition().HasField("on_dead_letter") or saga.parent_saga_id in handled:
+                handled.add(saga.saga_id)
             count = sum(each.parent_id == saga.saga_id and each.saga is None for each in relatives)
-            if builder.definition().HasField("on_dead_letter") and count != len(saga.dead_letters):
+            if saga.saga_id in handled and count != len(saga.dead_letters):
                 self.add_finding(f"{saga.saga_id} has {len(saga.dead_letters)} dead letters and sent {count} notices")
 
     def _history(self, definition: AnySaga, child: saga_pb2.Saga) -> History:
