@@ -28,6 +28,32 @@ class Deployment(Rehearsal):
         self.epoch_s = now() / 1e6 - self._loop.time()
         self._clock.now = lambda: now() + self._clock_lead_us
 
+    @property
+    def records(self):
+        """The ledger's record of each saga, by its id."""
+        return self._store.records
+
+    @property
+    def instant(self):
+        return self._clock.now()
+
+    @property
+    def is_restoring(self):
+        return self._store.is_restoring
+
+    def fix_jitter(self):
+        self._clock.fraction = lambda: 0.5
+
+    def send_heartbeat(self):
+        """An idle rehearsal skips its heartbeats, and a restore's pause begins at the last one."""
+        for node in self._store.nodes.values():
+            node.heartbeat = node.heartbeat if node.fenced else self.instant
+
+    def wake(self):
+        """An idle rehearsal polls its ledger again after a saga's write, but not after the release of a hold."""
+        if self._incarnation:
+            self._incarnation.coordinator._ledger._written.set()
+
     def held_starts(self):
         """Return a context manager in which the first node after `restore` starts as with `--start-held`."""
         open_ledger = Engine.open

@@ -17,6 +17,7 @@ FULL = Answer(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", messag
 UNDELIVERED = {
     "refuse": Answer(outcome=Outcome.NOT_SENT, message="the connection was refused"),
     "unimplemented": Answer(outcome=Outcome.WIRING_FAULT, status_code="UNIMPLEMENTED", message="no such method"),
+    "reject": Answer(outcome=Outcome.REJECTED, status_code="FAILED_PRECONDITION", message="not now"),
     "data_loss": Answer(outcome=Outcome.UNKNOWN, status_code="DATA_LOSS", message="the request was damaged"),
 }
 
@@ -28,7 +29,8 @@ class Network(NoFault):
         reset, lose_reply: The participant runs the call. The coordinator gets an error, or nothing.
         lose_request, late: The call times out. The participant never gets it, or gets it seconds later.
         duplicate: A copy arrives seconds later. No coordinator could see that, so unguarded participants are spared.
-        refuse, unimplemented, data_loss: The call fails without running.
+        refuse, unimplemented, reject, data_loss: The call fails without running.
+        crash: The coordinator dies once the participant has run the call.
 
     An attempt that is turned away comes again with the same number, and meets its fault then.
 
@@ -70,7 +72,9 @@ class Network(NoFault):
         if kind in ("late", "duplicate"):
             self.rehearsal.later(_delayed(send, 0.1 + self._fraction(name) * (LONGEST_DELAY_S - 1)))
         answer = None if kind in ("late", "lose_request") else await send()
-        if answer is None or kind == "lose_reply":
+        if kind == "crash":
+            self.rehearsal.kill()
+        if answer is None or kind in ("lose_reply", "crash"):
             await asyncio.Event().wait()
         await asyncio.sleep(self._latency_s(f"{name} reply"))
         return RESET if kind == "reset" else answer

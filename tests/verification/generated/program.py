@@ -1,4 +1,7 @@
-"""Runs seeded random sagas on the real engine under random faults, and checks the participants' data."""
+"""Runs seeded random sagas on the real engine under random faults, and checks the participants' data.
+
+Every third seed also compares a pair: one saga run whole, and with a run of its steps in a child saga.
+"""
 # ruff: noqa: T201 - this is a command line program
 
 import argparse
@@ -12,7 +15,11 @@ from contextlib import nullcontext
 from tests.support.generated.draw import draw_scenario
 from tests.support.generated.evidence import count_outcomes
 from tests.support.generated.shrink import decode, describe, encode, shrink
+from tests.verification.generated.nesting import compare
+from tests.verification.generated.pairs import draw_pair
 from tests.verification.generated.simulation import simulate
+
+PAIR_EVERY = 3
 
 
 def check(scenario, *, trace=False):
@@ -44,23 +51,54 @@ def print_shrunk(scenario, rule):
     print(replay_command(small), flush=True)
 
 
-def run_seeds(options):
-    """Yield the result of each seed. Print each failure, and shrink the first of each rule."""
-    seeds, shrunk = range(options.first, options.first + options.seeds), set()
-    workers = min(options.workers, len(seeds) // 20)
-    context = multiprocessing.get_context("spawn")
+def in_workers(function, seeds, workers):
+    """Yield each seed with its result."""
+    workers, context = min(workers, len(seeds) // 20), multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(workers, context) if workers > 1 else nullcontext() as pool:
-        results = pool.map(check_seed, seeds, chunksize=5) if pool else map(check_seed, seeds)
-        for seed, (violations, counts) in zip(seeds, results, strict=True):
-            yield violations, counts
-            if not violations:
-                continue
-            print(f"seed {seed}:", *violations[:3], sep="\n  ", flush=True)
-            if violations[0].rule not in shrunk and len(shrunk) < options.shrink:
-                shrunk.add(violations[0].rule)
-                print_shrunk(draw_scenario(seed), violations[0].rule)
-            else:
-                print(f'  replay: make generated SEEDS=1 ARGS="--first {seed}"')
+        yield from zip(seeds, pool.map(function, seeds, chunksize=8) if pool else map(function, seeds), strict=True)
+
+
+def run_seeds(seeds, options):
+    """Yield the result of each seed. Print each failure, and shrink the first of each rule."""
+    shrunk = set()
+    for seed, (violations, counts) in in_workers(check_seed, seeds, options.workers):
+        yield violations, counts
+        if not violations:
+            continue
+        print(f"seed {seed}:", *violations[:3], sep="\n  ", flush=True)
+        if violations[0].rule not in shrunk and len(shrunk) < options.shrink:
+            shrunk.add(violations[0].rule)
+            print_shrunk(draw_scenario(seed), violations[0].rule)
+        else:
+            print(f'  replay: make generated SEEDS=1 ARGS="--first {seed}"')
+
+
+def check_pair(seed, *, trace=False):
+    """Return the differences of a seed's pair."""
+    pair = draw_pair(seed // PAIR_EVERY)
+    try:
+        comparison = compare(pair, trace=trace)
+    except Exception as error:
+        error.add_note(pair_command(seed))
+        raise
+    if trace:
+        print(describe(pair), comparison.trace, sep="\n")
+    return comparison.differences
+
+
+def pair_command(seed):
+    return f'replay: make generated ARGS="--replay-pair {seed}"'
+
+
+def report_pairs(results):
+    """Print each pair that differs and the totals. Return the number of those pairs."""
+    pairs = different = 0
+    for seed, differences in results:
+        pairs, different = pairs + 1, different + bool(differences)
+        if differences:
+            print(f"pair of seed {seed}:", *differences, pair_command(seed), sep="\n  ", flush=True)
+    print(f"nesting: pairs={pairs} differences={different}")
+    return different
 
 
 def main(arguments=None) -> int:
@@ -70,11 +108,19 @@ def main(arguments=None) -> int:
     parser.add_argument("--workers", type=int, default=min(os.cpu_count() or 1, 8), help="the number of processes")
     parser.add_argument("--shrink", type=int, default=3, metavar="N", help="shrink at most N failures")
     parser.add_argument("--replay", metavar="SCENARIO", help="run a printed scenario, and show every call and write")
+    parser.add_argument("--only-pairs", action="store_true", help="run only the comparison with child sagas")
+    parser.add_argument("--replay-pair", type=int, metavar="SEED", help="run one pair, and show every call and write")
     options = parser.parse_args(arguments)
     if options.seeds < 1:
         parser.error("--seeds must be at least 1")
+    if options.replay_pair is not None:
+        return report_pairs([(options.replay_pair, check_pair(options.replay_pair, trace=True))])
+    seeds = range(options.first, options.first + options.seeds)
+    pairs = in_workers(check_pair, [seed for seed in seeds if seed % PAIR_EVERY == 0], options.workers)
+    if options.only_pairs:
+        return int(bool(report_pairs(pairs)))
     if options.replay is None:
-        results = run_seeds(options)
+        results = run_seeds(seeds, options)
     else:
         try:
             scenario = decode(options.replay)
@@ -88,5 +134,6 @@ def main(arguments=None) -> int:
         rules.update(violation.rule for violation in violations)
     sagas, unfinished = totals.pop("sagas"), rules.pop("unfinished", 0)
     print("outcomes:", *(f"{name}={count}" for name, count in totals.items()))
+    different = options.replay is None and report_pairs(pairs)
     print(f"generated: sagas={sagas} violations={rules.total()} unfinished={unfinished}")
-    return int(bool(rules or unfinished))
+    return int(bool(rules or unfinished or different))

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from contextlib import nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import cache
 from typing import NamedTuple
@@ -32,14 +32,19 @@ class Report(NamedTuple):
 
 
 def simulate(scenario, *, trace=False):
+    try:
+        return on_virtual_time(lambda: Simulation(scenario).run(trace=trace), scenario.seed)
+    except StuckError as error:
+        return Report([Violation("stuck", "", str(error))], [], "")
+
+
+def on_virtual_time(work, seed):
     async def main():
-        return await Simulation(scenario).run(trace=trace)
+        return await work()
 
     logging.disable(logging.ERROR)  # participants log their scripted failures
     try:
-        return run(main, seed=scenario.seed, patience_s=120)
-    except StuckError as error:
-        return Report([Violation("stuck", "", str(error))], [], "")
+        return run(main, seed=seed, patience_s=120)
     finally:
         logging.disable(logging.NOTSET)
 
@@ -53,9 +58,11 @@ def _participants(*, declares, has_limits):
 
 
 class Simulation:
+    network_type, settings = Network, ()
+
     def __init__(self, scenario):
         self._databases, services = _participants(declares=scenario.declares, has_limits=scenario.has_limits)
-        self._scenario, self._network = scenario, Network(scenario, self._databases)
+        self._scenario, self._network = scenario, self.network_type(scenario, self._databases)
         self._now = asyncio.get_running_loop().time
         for database in self._databases.values():
             database.clear()
@@ -64,6 +71,7 @@ class Simulation:
         if scenario.capacity and scenario.seed % 2:  # Sagas outgrow this after a step or two, and are evicted.
             settings = {"max_running_bytes": scenario.capacity * 4_096}
         settings |= {"retention_s": scenario.retention_s} if scenario.retention_s else {}
+        settings.update(self.settings)
         used = {step.participant for saga in scenario.sagas for step in saga.all_steps()}
         used |= {each.participant or "right" for each in scenario.incidents if each.kind in ("redeploy", "rollout")}
         services = {name: services[name] for name in PARTICIPANTS if name in used}  # each takes time to register
@@ -74,16 +82,24 @@ class Simulation:
     async def run(self, *, trace):
         rehearsal, scenario = self._rehearsal, self._scenario
         evidences = [Evidence(f"{saga.name}-{n}", saga) for saga in scenario.sagas for n in range(saga.copies)]
-        with self._network.ledger_outages(), rehearsal.held_starts(), suppress(CoordinatorFailedError):  # see below
-            async with rehearsal, self._new_client() as client:
-                if STATIC in rehearsal.participants:
-                    await rehearsal.make_static(STATIC)
-                await self._play_all(self._host(client), evidences)
+        with suppress(CoordinatorFailedError):  # see below
+            async with self._running() as host:
+                await self._play_all(host, evidences)
         rows = [row for database in self._databases.values() for row in database.rows()]
         failures = [entry.what for entry in rehearsal.journal if isinstance(entry.what, CoordinatorFailed)]
         violations = [Violation("coordinator-error", each.saga_id, each.error) for each in failures[:1]]
         text = "\n".join((rehearsal.timeline(), *map(str, rows + evidences))) if trace else ""
         return Report(violations + judge(scenario, evidences, rows), evidences, text)
+
+    @asynccontextmanager
+    async def _running(self):
+        """Start the coordinator, and yield the `Host`."""
+        rehearsal = self._rehearsal
+        with self._network.ledger_outages(), rehearsal.held_starts():
+            async with rehearsal, self._new_client() as client:
+                if STATIC in rehearsal.participants:
+                    await rehearsal.make_static(STATIC)
+                yield self._host(client)
 
     async def _play_all(self, host, evidences):
         incidents = []

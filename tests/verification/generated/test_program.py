@@ -16,7 +16,9 @@ from tests.verification.generated.simulation import simulate
 @pytest.mark.slow
 def test_first_seeds_pass(capsys):
     assert main(["--seeds", "6"]) == 0
-    assert re.fullmatch(r"generated: sagas=\d\d? violations=0 unfinished=0", capsys.readouterr().out.splitlines()[-1])
+    *_, pairs, last = capsys.readouterr().out.splitlines()
+    assert pairs == "nesting: pairs=2 differences=0"
+    assert re.fullmatch(r"generated: sagas=\d\d? violations=0 unfinished=0", last)
 
 
 @pytest.mark.slow
