@@ -78,6 +78,13 @@ def trace_headers() -> dict[str, str]:
     return headers
 
 
+def parent_id_text(parent: str | UUID | None) -> str | None:
+    """Return the filter for a parent. An empty id is rejected, because it would match every saga."""
+    if parent == "":
+        raise invalid_argument("parent", "is empty", "Pass a saga id, or without_parent=True.")
+    return str(parent) if isinstance(parent, UUID) else parent
+
+
 def saga_id_text(saga_id: object) -> str:
     """Return a saga id as a string. An empty id is rejected: every retry of its start would create another saga."""
     if saga_id == "":

@@ -17,7 +17,15 @@ from uuid import UUID
 
 import grpc
 
-from amends._client.arguments import build_request, either, invalid_argument, saga_id_text, saga_states, trace_headers
+from amends._client.arguments import (
+    build_request,
+    either,
+    invalid_argument,
+    parent_id_text,
+    saga_id_text,
+    saga_states,
+    trace_headers,
+)
 from amends._client.attached_saga import SHARED_REQUEST_ID, AttachedSaga
 from amends._client.handle import (
     OUTCOMES,
@@ -31,6 +39,7 @@ from amends._client.handle import (
     wait_for_outcome,
     watch_saga,
 )
+from amends._client.listing import matching_sagas
 from amends._client.open_saga import OpenSaga
 from amends._client.session import Session
 from amends._client.start_requests import StoredStart, start_request
@@ -432,6 +441,8 @@ class SagaClient:
         updated_since: datetime | None = None,
         updated_until: datetime | None = None,
         stalled_for: timedelta | None = None,
+        parent: str | UUID | None = None,
+        without_parent: bool = False,
         page_size: int = 0,
     ) -> AsyncIterator[saga_pb2.Saga]:
         """Yield the sagas that match all filters, newest first and without intents. Pages are fetched on demand.
@@ -450,11 +461,14 @@ class SagaClient:
             updated_since: Last updated at or after this time.
             updated_until: Last updated at or before this time.
             stalled_for: Has work left and has made no progress for this long.
+            parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
+            without_parent: Was not started by another saga.
             page_size: Sagas per request, up to 1,000. 0 means 100.
 
         Raises:
             InvalidRequestError: A filter is invalid or contradicts another.
             DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
+            NotYetError: The coordinator is too old to filter by parent. Every saga that was yielded did match.
         """
         check_duration("stalled_for", stalled_for)
         times = {"since": since, "until": until, "updated_since": updated_since, "updated_until": updated_until}
@@ -476,11 +490,11 @@ class SagaClient:
             earliest_update_time=updated_since,
             latest_update_time=updated_until,
             stalled_for=stalled_for,
+            parent_saga_id=parent_id_text(parent),
+            without_parent=without_parent,
         )
-        transport = self._connection()
-        async for page in transport.pages(transport.sagas.ListSagas, request, doing="listing sagas"):
-            for saga in page.sagas:
-                yield saga
+        async for saga in matching_sagas(self._connection(), request):
+            yield saga
 
     def _session(
         self,

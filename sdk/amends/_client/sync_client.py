@@ -339,11 +339,14 @@ class SyncSagaClient:
         updated_since: Last updated at or after this time.
         updated_until: Last updated at or before this time.
         stalled_for: Has work left and has made no progress for this long.
+        parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
+        without_parent: Was not started by another saga.
         page_size: Sagas per request, up to 1,000. 0 means 100.
 
     Raises:
         InvalidRequestError: A filter is invalid or contradicts another.
         DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
+        NotYetError: The coordinator is too old to filter by parent. Every saga that was yielded did match.
     """
 
 

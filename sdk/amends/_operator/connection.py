@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 
+from amends._client.listing import matching_sagas
 from amends._client.transport import Timeouts, Transport
 from amends._connection.credentials import Credentials
 from amends.errors import CoordinatorUnavailableError
@@ -34,11 +35,10 @@ class Connection(Transport):
         """Yield up to `limit` matching sagas, newest first."""
         request = ListSagasRequest(page_size=min(limit, MAX_PAGE_SIZE))
         request.MergeFrom(filters)
-        async with aclosing(self.pages(self.sagas.ListSagas, request)) as pages:
-            async for page in pages:
-                for saga in page.sagas[:limit]:
-                    yield saga
-                if (limit := limit - len(page.sagas)) <= 0:
+        async with aclosing(matching_sagas(self, request)) as sagas:
+            async for saga in sagas:
+                yield saga
+                if (limit := limit - 1) <= 0:
                     return
 
     def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:

@@ -43,8 +43,12 @@ def saga_filters(  # noqa: PLR0913 - one argument per filter
     updated_since: str = "",
     updated_until: str = "",
     stalled_for: str = "",
+    parent: str | None = None,
+    without_parent: bool = False,
 ) -> ListSagasRequest:
     """Build a request from the text of the filters, which errors name as CLI options."""
+    if parent is not None and not clean(parent):
+        raise CommandError("Invalid --parent: the id is empty.", exit_code=USAGE)
     request = ListSagasRequest(
         states=read_enums("--state", Saga.State.DESCRIPTOR, state),
         definition_name=clean(definition),
@@ -54,6 +58,8 @@ def saga_filters(  # noqa: PLR0913 - one argument per filter
         unproven=unproven,
         compensations_owed=owed,
         participant=clean(participant),
+        parent_saga_id=clean(parent or ""),
+        without_parent=without_parent,
     )
     now = datetime.now(UTC)
     for field, option, text in (

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -100,6 +100,8 @@ class Lane:
     fold: Fold | None = None
     hides_attempts: bool = False
     """Whether the ledger has attempts that share this lane."""
+    child_id: str = ""
+    """The child saga of the call, on the call's last lane only."""
 
     @property
     def start(self) -> int:
@@ -116,7 +118,8 @@ def lanes_of(summary: Summary, end: int) -> Iterator[Lane]:
         if isinstance(row, Fold):
             yield _fold_lane(row, end)
         else:
-            yield from _intent_lanes(row, end, expanded=row.step in summary.expanded)
+            *earlier, last = _intent_lanes(row, end, expanded=row.step in summary.expanded)
+            yield from (*earlier, replace(last, child_id=row.child_saga_id))
             yield from (_dead_letter_lane(letter, end) for letter in letters.pop((row.step, row.direction), ()))
     yield from (_dead_letter_lane(letter, end) for rest in letters.values() for letter in rest)
 

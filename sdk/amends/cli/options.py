@@ -66,6 +66,8 @@ def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
         str, typer.Option(metavar="TIME", help=f"Last updated at or before TIME. {DATE_AS_END}")
     ] = "",
     stalled_for: Annotated[str, typer.Option(metavar="DURATION", help="No progress for this long: 5m, 1h30m.")] = "",
+    parent: Annotated[str | None, typer.Option(metavar="ID", help="Started by this saga: its children.")] = None,
+    without_parent: Annotated[bool, typer.Option("--without-parent", help="Not started by another saga.")] = False,
 ) -> ListSagasRequest:
     return saga_filters(
         state=state or [],
@@ -81,6 +83,8 @@ def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
         updated_since=updated_since,
         updated_until=updated_until,
         stalled_for=stalled_for,
+        parent=parent,
+        without_parent=without_parent,
     )
 
 

@@ -488,6 +488,8 @@ class ListSagasRequest(_message.Message):
     EARLIEST_UPDATE_TIME_FIELD_NUMBER: _builtins.int
     LATEST_UPDATE_TIME_FIELD_NUMBER: _builtins.int
     STALLED_FOR_FIELD_NUMBER: _builtins.int
+    PARENT_SAGA_ID_FIELD_NUMBER: _builtins.int
+    WITHOUT_PARENT_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The page size. Default 100, at most 1,000."""
     page_token: _builtins.str
@@ -506,6 +508,13 @@ class ListSagasRequest(_message.Message):
     """Only sagas with a step for this participant: the step or input names it, or none is named and it serves the step's
     service. Empty: all.
     """
+    parent_saga_id: _builtins.str
+    """Only sagas with this `Saga.parent_saga_id`: the saga's children and the calls of its `on_dead_letter` step, but no
+    grandchildren. An unknown id matches nothing. Empty: all. An older coordinator ignores this field and
+    `without_parent`, so check the sagas in the response.
+    """
+    without_parent: _builtins.bool
+    """Only sagas that have no parent. Cannot be combined with `parent_saga_id`. Default: all."""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[_saga_pb2.Saga.State.ValueType]:
         """Only sagas in one of these states. Empty: all."""
@@ -554,10 +563,12 @@ class ListSagasRequest(_message.Message):
         earliest_update_time: _timestamp_pb2.Timestamp | None = ...,
         latest_update_time: _timestamp_pb2.Timestamp | None = ...,
         stalled_for: _duration_pb2.Duration | None = ...,
+        parent_saga_id: _builtins.str = ...,
+        without_parent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "stalled_for", b"stalled_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "definition_name", b"definition_name", "definition_version", b"definition_version", "earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "labels", b"labels", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "page_size", b"page_size", "page_token", b"page_token", "participant", b"participant", "stalled_for", b"stalled_for", "states", b"states", "unproven", b"unproven"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "definition_name", b"definition_name", "definition_version", b"definition_version", "earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "labels", b"labels", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "page_size", b"page_size", "page_token", b"page_token", "parent_saga_id", b"parent_saga_id", "participant", b"participant", "stalled_for", b"stalled_for", "states", b"states", "unproven", b"unproven", "without_parent", b"without_parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

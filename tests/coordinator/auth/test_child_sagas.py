@@ -75,6 +75,26 @@ async def test_starting_a_parent_needs_the_definitions_of_its_descendants(teams)
     assert (started.parent_saga_id, started.parent_step) == ("b-1", "go")
 
 
+async def test_a_parent_filter_shows_no_saga_that_the_caller_could_not_list(teams):
+    await teams["b"].register(parent("b-tour", b_definition(), "owner", "card", input_type="b.v1.Order"))
+    await teams["b"].start("b-tour", order(), saga_id="b-1", wait_s=30)
+
+    def children(principal, name=""):
+        return teams[principal].sagas.ListSagas(pb.ListSagasRequest(parent_saga_id="b-1", definition_name=name))
+
+    for call in (
+        children("b"),
+        children("a", "b-order"),
+        children("by-name", "b-order"),
+        teams["b"].sagas.ListSagas(pb.ListSagasRequest(without_parent=True)),
+    ):
+        assert "PERMISSION_DENIED" in await refusal(call)
+    assert not (await children("a", "a-order")).sagas
+    for page in (await children("b", "b-order"), await children("viewer")):
+        assert [each.saga_id for each in page.sagas] == ["b-1~go"]
+        assert CARD.encode() not in page.SerializeToString()
+
+
 async def test_the_literals_of_a_child_are_masked_with_its_own_types(teams):
     child = b_definition()
     child.input_type = "google.protobuf.Empty"

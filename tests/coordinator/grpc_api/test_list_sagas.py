@@ -160,3 +160,18 @@ async def test_large_sagas_shorten_the_page(served: Served, monkeypatch: pytest.
         pages.append([saga.saga_id for saga in page.sagas])
         request.page_token = page.next_page_token
     assert pages == [["s-6", "s-5", "s-4"], ["s-3", "s-2", "s-1"], ["s-0"]]
+
+
+async def test_parent_filters_are_validated_and_tied_to_the_page_token(served):
+    await served.register()
+    await start(served, "s-1")
+    await start(served, "s-1~step")
+    assert await listed(served, pb.ListSagasRequest(parent_saga_id="s-1")) == []
+    token = (await served.sagas.ListSagas(pb.ListSagasRequest(without_parent=True, page_size=1))).next_page_token
+    assert await listed(served, pb.ListSagasRequest(without_parent=True, page_token=token)) == ["s-1"]
+    for request, path in (
+        (pb.ListSagasRequest(parent_saga_id='s-1"%\0'), "parent_saga_id"),
+        (pb.ListSagasRequest(parent_saga_id="s-1", without_parent=True), "without_parent"),
+        (pb.ListSagasRequest(parent_saga_id="s-1", page_token=token), "page_token"),
+    ):
+        assert list((await refused(served.sagas.ListSagas(request))).paths) == [path]

@@ -29,6 +29,8 @@ def test_children_continue_after_a_restart(tmp_path):
             "o~ship.0": "o",
             "o~ship.1": "o",
         }
+        assert [saga.saga_id for saga in sagas.list(without_parent=True)] == ["o"]
+        assert sorted(saga.saga_id for saga in sagas.list(parent="o", page_size=1)) == ["o~ship.0", "o~ship.1"]
     assert depot.counts == {"booked Oslo": 1, "booked Rome": 1}
 
 

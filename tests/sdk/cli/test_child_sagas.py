@@ -93,6 +93,12 @@ async def test_a_parent_says_why_it_waits_and_links_to_its_child(address):
     assert "parent: p  step ship" in await cli("saga", "get", "p~ship")
     assert "parent: p~ship  on_dead_letter" in await shows("COMMITTED", "saga", "get", "p~ship~dead-letter-1")
     assert json.loads(await cli("saga", "get", "p~ship~dead-letter-1", "--json"))["input"]["step"] == "book"
+    for options, expected in {
+        "--without-parent": ["p"],
+        "--parent p --attention": ["p~ship"],
+        "--parent p~ship": ["p~ship~dead-letter-1"],
+    }.items():
+        assert [line.split()[0] for line in (await cli("saga", "list", *options.split())).splitlines()[1:]] == expected
     assert "dead-letter::stuck: fine" in await cli("definition", "get", "dead-letter::stuck")
     async with serve_console(Config(coordinator=address, port=0)) as url, httpx.AsyncClient(trust_env=False) as web:
         for path, expected in {

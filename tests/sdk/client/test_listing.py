@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
 from typing import Any, cast
+from uuid import UUID
 
 import pytest
 from google.protobuf.json_format import MessageToDict
 
 from amends import DefinitionError, SagaClient
+from amends.errors import InvalidRequestError, NotYetError
 from amends.v1 import saga_pb2
 from tests.support.client.coordinator import FakeCoordinator
 
@@ -42,6 +44,8 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         updated_since=noon + timedelta(hours=2),
         updated_until=noon + timedelta(hours=3),
         stalled_for=timedelta(minutes=5),
+        parent=UUID(int=7),
+        without_parent=True,
     )
     assert [saga async for saga in listed] == []
     sent = MessageToDict(coordinator.received[0].request)
@@ -59,9 +63,28 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         "earliestUpdateTime": "2026-11-30T13:00:00Z",
         "latestUpdateTime": "2026-11-30T14:00:00Z",
         "stalledFor": "300s",
+        "parentSagaId": str(UUID(int=7)),
+        "withoutParent": True,
     }
     for wrong in (noon.replace(tzinfo=None), cast("Any", 5)):
         with pytest.raises(DefinitionError, match=r"until is .*: pass a datetime with its time zone"):
             await anext(client.list(until=wrong))
     with pytest.raises(DefinitionError, match=r"stalled_for .* timedelta"):
         await anext(client.list(stalled_for=cast("Any", 5)))
+
+
+@pytest.mark.parametrize("parent", ["", 7, b"\xff"])
+async def test_an_invalid_parent_does_not_list_everything(client, coordinator, parent):
+    with pytest.raises(InvalidRequestError, match="parent"):
+        await anext(client.list(parent=parent))
+    assert coordinator.methods() == []
+
+
+@pytest.mark.parametrize(("filters", "first"), [({"parent": "trip"}, "trip"), ({"without_parent": True}, "")])
+async def test_a_later_page_that_ignores_the_parent_is_refused_whole(client, coordinator, filters, first):
+    for number, parent in enumerate((first, first, first, "other")):
+        coordinator.sagas[f"s{number}"] = saga_pb2.Saga(saga_id=f"s{number}", parent_saga_id=parent)
+    listed = client.list(page_size=2, **filters)
+    assert [(await anext(listed)).saga_id for _ in range(2)] == ["s0", "s1"]
+    with pytest.raises(NotYetError, match="too old to filter sagas by parent"):
+        await anext(listed)

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import make_url
 
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import dialect_of
@@ -64,6 +64,9 @@ def questions(now: Instant) -> dict[str, SagaFilter]:
         "updated until": SagaFilter(updated=Span(latest=ago(20))),
         "updated within": SagaFilter(updated=Span(earliest=ago(15.01), latest=ago(15))),
         "stalled": SagaFilter(stalled_since=ago(0.5)),
+        "children": SagaFilter(parent_id=SagaId("0")),
+        "children with a label of all": SagaFilter(parent_id=SagaId("0"), labels=production),
+        "without a parent": SagaFilter(without_parent=True),
         "label of all and failed": SagaFilter(labels=production, states=FAILED),
         "old definition and label of all": SagaFilter(definition_name="legacy", labels=production),
         "old definition, written lately": SagaFilter(definition_name="legacy", updated=Span(earliest=ago(5))),

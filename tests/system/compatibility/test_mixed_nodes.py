@@ -21,6 +21,7 @@ from amends import (
     current_step,
 )
 from amends._client.arguments import pack
+from amends.errors import NotYetError
 from amends.http import send
 from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -28,7 +29,7 @@ from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, StartSagaReques
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.ledger.factory import upgrade
 from tests.support.ledger.servers import ask
-from tests.support.release import python_path
+from tests.support.release import migrate, python_path
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.processes import coordinator
 from tests.support.waiting import pause
@@ -259,3 +260,24 @@ async def test_pinned_version_runs_on_both_nodes(third_release, postgres_databas
             assert limits_s == [3_600 if first == "new" else 0, 3_600]
     finally:
         await old.kill()
+
+
+async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(fourth_release, ledger_url, tmp_path):
+    child, parent = Saga("child", input=Payment), Saga("parent", input=Payment)
+    child.sleep("pause", timedelta(milliseconds=1))
+    parent.read_only("go", child(parent.input))
+    await migrate(ledger_url, python_path(fourth_release))
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(fourth_release))
+    await old.start()
+    try:
+        async with SagaClient(old.address) as client:
+            await client.run(parent, Payment(), saga_id="p")
+            for filters in ({"parent": "p"}, {"without_parent": True}):
+                with pytest.raises(NotYetError, match="too old to filter"):
+                    await anext(client.list(**filters))
+    finally:
+        await old.stop()
+    await asyncio.to_thread(upgrade, ledger_url)
+    async with in_process_coordinator(tmp_path, ledger_url=ledger_url) as new:
+        assert [saga.saga_id async for saga in new.client.list(parent="p")] == ["p~go"]
+        assert [saga.saga_id async for saga in new.client.list(without_parent=True)] == ["p"]

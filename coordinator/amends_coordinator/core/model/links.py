@@ -11,6 +11,8 @@ from amends_coordinator.core.model.states import ACTION, Direction
 
 MAX_ID_LENGTH = 128
 DIGEST_LENGTH = 32
+KEPT_LENGTH = MAX_ID_LENGTH - DIGEST_LENGTH - 1
+"""How much of a derived id remains if a digest replaces its end."""
 
 
 class Parent(Struct, frozen=True, kw_only=True):
@@ -59,5 +61,10 @@ def derived_id(parent: SagaId, label: str, number: int) -> SagaId:
     """Return the id for the attempt `number` to start a saga for `parent`. No step name contains a hyphen."""
     name = f"{parent}~{label}" if number == 1 else f"{parent}~{label}-{number}"
     if len(name) > MAX_ID_LENGTH:
-        name = f"{name[: MAX_ID_LENGTH - DIGEST_LENGTH - 1]}~{sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]}"
+        name = f"{name[:KEPT_LENGTH]}~{sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]}"
     return SagaId(name)
+
+
+def derived_prefix(parent: SagaId) -> str:
+    """Return the text that every `derived_id` of `parent` begins with. Other ids may begin with it too."""
+    return f"{parent}~"[:KEPT_LENGTH]

@@ -65,6 +65,9 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
         checks.fault("definition_version", "requires definition_name")
     if request.participant:
         checks.text("participant", request.participant, NAME, example="payments")
+    parent_id = checks.saga_id("parent_saga_id", request.parent_saga_id) if request.parent_saga_id else None
+    if request.parent_saga_id and request.without_parent:
+        checks.fault("without_parent", "cannot be combined with parent_saga_id")
     stalled_us = checks.stalled_us("stalled_for", request.stalled_for) if request.HasField("stalled_for") else None
     fingerprint = _fingerprint(request)
     return SagaQuery(
@@ -79,6 +82,8 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
             created=_time_range(checks, request, "earliest_create_time", "latest_create_time"),
             updated=_time_range(checks, request, "earliest_update_time", "latest_update_time"),
             stalled_since=None if stalled_us is None else Instant(now - stalled_us),
+            parent_id=parent_id,
+            without_parent=request.without_parent,
         ),
         participant=request.participant,
         size=checks.page_size("page_size", request.page_size),

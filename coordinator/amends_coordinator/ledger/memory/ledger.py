@@ -426,7 +426,15 @@ def _matches(wanted: SagaFilter, record: Record) -> bool:
         and wanted.created.holds(saga.created_time)
         and wanted.updated.holds(saga.updated_time)
         and _is_stalled(wanted, record)
+        and _has_wanted_parent(wanted, record)
     )
+
+
+def _has_wanted_parent(wanted: SagaFilter, record: Record) -> bool:
+    links = record.stored.saga.links
+    if links is None or links.parent is None:
+        return wanted.parent_id is None
+    return wanted.parent_id in (None, links.parent.saga_id) and not wanted.without_parent
 
 
 def _is_served(wanted: SagaFilter, record: Record) -> bool:

@@ -53,7 +53,8 @@ class SagaFilter:
     """Matches the sagas that satisfy every field that is set.
 
     `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress,
-    unless they have only waited for a slot since.
+    unless they have only waited for a slot since. `parent_id` relies on each child having a `derived_id`. A purged saga
+    keeps its parent.
     """
 
     states: frozenset[SagaState] = frozenset()
@@ -67,6 +68,8 @@ class SagaFilter:
     created: Span = Span()
     updated: Span = Span()
     stalled_since: Instant | None = None
+    parent_id: SagaId | None = None
+    without_parent: bool = False
 
     @property
     def possible_states(self) -> frozenset[SagaState]:

@@ -11,6 +11,8 @@ from urllib.parse import quote
 
 from starlette.responses import Response
 
+from amends._client.listing import require_filtered
+from amends._console.children import nested_children
 from amends._console.forms import describe_error
 from amends._console.graph import layout
 from amends._console.pages.holds import active_holds, covers
@@ -22,6 +24,7 @@ from amends._operator.labels import awaits_child
 from amends._operator.payloads import SagaEncoder
 from amends._operator.summary import Summary, excerpt, selected_steps, summarize
 from amends._operator.timeline import Timeline, timeline
+from amends._shared.child_sagas import child_calls
 from amends._shared.formats import some_of, trace_id_of
 from amends._shared.inputs import clean
 from amends._shared.step_forms import Form, form_of
@@ -44,13 +47,15 @@ async def saga_list(visit: Visit) -> Response:
     if not all(value for _, value in query.multi_items()):
         return visit.redirect(visit.url())  # drops the form's empty fields
     filters: dict[str, Any] = {name: query.get(name, "").strip() for name in TEXT_FILTERS}
-    filters |= {name: name in query for name in ("attention", "unproven")}
+    filters |= {name: name in query for name in ("attention", "unproven", "without_parent")}
+    filters["parent"] = query.get("parent")
     try:
         request = saga_filters(state=query.getlist("state"), label=query.getlist("label"), **filters)
         request.page_size, request.page_token = PAGE_SIZE, query.get("page", "")
         page = await visit.api.call(visit.api.sagas.ListSagas, request)
     except (CommandError, InvalidRequestError) as error:
         return visit.render("sagas", 400, page=ListSagasResponse(), error=describe_error(error)[1], pinned={})
+    require_filtered(request, page)
     # A page token is tied to its filters, so later pages need "2h" as an absolute time.
     times = {"since": request.earliest_create_time, "until": request.latest_create_time}
     pinned = {name: moment.ToJsonString() for name, moment in times.items() if filters[name]}
@@ -76,13 +81,15 @@ async def saga_detail(visit: Visit) -> Response:
     if not saga.client_driven:
         definition = await visit.definition(saga.definition_name, saga.definition_version)
     summary, calls = _shown_calls(visit, saga)
-    payloads, audit, offline, holds = await asyncio.gather(
+    now = time.time_ns() // 1_000
+    payloads, audit, offline, holds, nested = await asyncio.gather(
         SagaEncoder(api).to_dict(_reduced(saga, summary)),
         api.call(api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga.saga_id)),
         offline_participants(visit),
         active_holds(visit),
+        nested_children(api, saga, summary, now),
     )
-    events = timeline(saga, time.time_ns() // 1_000, summary)
+    events = timeline(saga, now, summary)
     settled = {each.step for each in saga.intents if each.state not in OPEN_STATES}
     pending = [each for each in saga.intents if each.state == Intent.STATE_PENDING]
     return visit.render(
@@ -90,7 +97,9 @@ async def saga_detail(visit: Visit) -> Response:
         saga=saga,
         nodes=layout(definition, saga),
         timeline=events,
-        positions=_positions(events),
+        positions=_positions(events, *(child.timeline for child in nested.values())),
+        nested=nested,
+        has_child_steps=any(child_calls(definition)),
         payloads=payloads,
         audit=audit,
         offline=offline,
@@ -136,11 +145,12 @@ def _reduced(saga: Saga, summary: Summary) -> Saga:
     return Saga(intents=summary.intents, dead_letters=summary.letters, **fields)
 
 
-def _positions(events: Timeline) -> dict[int, float]:
+def _positions(*timelines: Timeline) -> dict[int, float]:
     """Map each event's time to a percentage. Long gaps are capped, or a day's wait would hide every call."""
-    gaps = {later: later - earlier for earlier, later in pairwise(sorted(events.instants()))}
+    instants = sorted({moment for each in timelines for moment in each.instants()})
+    gaps = {later: later - earlier for earlier, later in pairwise(instants)}
     cap = 10 * sorted(gaps.values())[(len(gaps) - 1) // 2] if gaps else 0
-    offsets, total = {min(events.instants()): 0}, 0
+    offsets, total = {instants[0]: 0}, 0
     for moment, gap in gaps.items():
         offsets[moment] = total = total + min(gap, cap)
     return {moment: round(99 * offset / max(total, 1), 2) for moment, offset in offsets.items()}

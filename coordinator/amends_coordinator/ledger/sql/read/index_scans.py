@@ -10,13 +10,15 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.links import derived_prefix
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.decode import FIRST_INSTANT, LAST_INSTANT
-from amends_coordinator.ledger.sql.read.list_statements import STATES
+from amends_coordinator.ledger.sql.read.list_statements import BY_ID, STATES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ledger.sql.read.list_statements import Shape
     from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 
@@ -24,6 +26,9 @@ if TYPE_CHECKING:
 
 MAX_DEFINITIONS = 32
 """If a participant serves more definitions than this, its sagas are scanned by state."""
+
+_HAS_PARENT = '{"parent":{"saga_id":"'
+"""How the column `links` of a child begins. The parent's id follows, and has no character that JSON escapes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +68,8 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "owed": (wanted.compensations_owed, {}),
         "updated": (wanted.updated.is_bounded, _ends(wanted.updated, "of")),
         "stalled": (since is not None, {"of_stalled_since": since}),
+        "parent": (wanted.parent_id is not None, _of_parent(wanted.parent_id or "")),
+        "without_parent": (wanted.without_parent, {"of_any_parent": _HAS_PARENT}),
     }
     found = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
     for number, (key, value) in enumerate(sorted(wanted.labels.items())):
@@ -78,7 +85,7 @@ def window(wanted: SagaFilter) -> Values:
 
 
 def plans(wanted: SagaFilter) -> list[QueryPlan]:
-    """Return the candidate plans, except that of `window_plan`."""
+    """Return the candidate plans, except those of `window_plan` and `family_scan`."""
     states = sorted(wanted.possible_states)
     own: list[QueryPlan] = []
     if wanted.attention_required:
@@ -104,6 +111,17 @@ def window_plan(wanted: SagaFilter) -> QueryPlan:
         return _settled("ix_saga_updated", state, window(wanted), "updated") if state.ended else _in_state(state)
 
     return replace(_by_state(sorted(wanted.possible_states), scan), is_window=True)
+
+
+def family_scan(parent_id: SagaId) -> IndexScan:
+    """Return the scan that finds a saga's children among the ids that could be derived from its id."""
+    prefix = derived_prefix(parent_id)
+    values = {"family_first": prefix, "family_end": f"{prefix}\x7f", **_of_parent(parent_id)}
+    return IndexScan(index=BY_ID, values=values, covers=frozenset({"parent"}))
+
+
+def _of_parent(parent_id: str) -> Values:
+    return {"of_parent": f'{_HAS_PARENT}{parent_id}"'}
 
 
 def _by_state(states: Sequence[SagaState], scan: Callable[[SagaState], IndexScan]) -> QueryPlan:

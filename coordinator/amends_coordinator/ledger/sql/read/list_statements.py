@@ -8,7 +8,19 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import BindParameter, ColumnElement, Integer, and_, bindparam, func, literal_column, or_, select, tuple_
+from sqlalchemy import (
+    BindParameter,
+    ColumnElement,
+    Integer,
+    Text,
+    and_,
+    bindparam,
+    func,
+    literal_column,
+    or_,
+    select,
+    tuple_,
+)
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema
@@ -30,6 +42,9 @@ STATES = len(SagaState)
 """The number of parameters in a state condition."""
 
 CACHED = 512
+
+BY_ID = "sqlite_autoindex_saga_1"
+"""SQLite's name for the primary key's index."""
 
 _saga, _label, _chosen = schema.saga, schema.saga_label, schema.saga_participant
 
@@ -57,6 +72,14 @@ _settled = _literally(schema.SETTLED)
 _written = and_(
     _saga.c.updated_time >= _instant("updated_earliest"), _saga.c.updated_time <= _instant("updated_latest")
 )
+_in_family = and_(_saga.c.id >= bindparam("family_first"), _saga.c.id < bindparam("family_end"))
+
+
+def _links_begin(row: Columns, parameter: str) -> ColumnElement[bool]:
+    """Test the text of `links`. A JSON function would fail on a corrupt row, and SQLite's LIKE ignores case."""
+    start = bindparam(parameter, type_=Text())
+    return func.substr(func.coalesce(row.links, ""), 1, func.length(start)) == start
+
 
 INDEXES: dict[str, Index] = {
     "ix_saga_state": Index(_saga, "id", (_of_state,)),
@@ -72,6 +95,7 @@ INDEXES: dict[str, Index] = {
         _saga, "id", (_of_state, _settled, _saga.c.definition_version == bindparam("definition_version"))
     ),
     "ix_saga_updated": Index(_saga, "id", (_of_state, _settled, _written), is_sorted_here=True),
+    BY_ID: Index(_saga, "id", (_in_family, _links_begin(_saga.c, "of_parent")), is_sorted_here=True),
     "ix_saga_label_key": Index(
         _label, "saga_id", (_label.c.key == bindparam("label_key"), _label.c.value == bindparam("label_value"))
     ),
@@ -80,7 +104,7 @@ INDEXES: dict[str, Index] = {
 
 _READ_BY_CONDITIONS = (
     "state", "definition_name", "definition_version", "attention_required", "unproven", "compensations_owed",
-    "updated_time", "progress_time", "due_time", "waits_for",
+    "updated_time", "progress_time", "due_time", "waits_for", "links",
 )  # fmt: skip
 
 
@@ -111,8 +135,18 @@ def filtered_rows(
 @lru_cache(1)
 def written_count() -> Select[*tuple[Any, ...]]:
     """Count the sagas in a final state that were updated in a time range, up to `most`."""
-    found = select(_saga.c.id).where(_settled, _written).limit(bindparam("most", type_=Integer()))
-    hinted = found.with_hint(_saga, "INDEXED BY ix_saga_updated", "sqlite")
+    return _count("ix_saga_updated", _settled, _written)
+
+
+@lru_cache(1)
+def family_count() -> Select[*tuple[Any, ...]]:
+    """Count the sagas in a range of ids, up to `most`."""
+    return _count(BY_ID, _in_family)
+
+
+def _count(index: str, *where: ColumnElement[bool]) -> Select[*tuple[Any, ...]]:
+    found = select(_saga.c.id).where(*where).limit(bindparam("most", type_=Integer()))
+    hinted = found.with_hint(_saga, f"INDEXED BY {index}", "sqlite")
     return select(func.count()).select_from(hinted.subquery())
 
 
@@ -158,6 +192,8 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "attention": lambda row: row.attention_required,
     "unproven": lambda row: row.unproven,
     "owed": lambda row: row.compensations_owed > 0,
+    "parent": lambda row: _links_begin(row, "of_parent"),
+    "without_parent": lambda row: ~_links_begin(row, "of_any_parent"),
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
     "stalled": lambda row: and_(
         row.progress_time <= _instant("of_stalled_since"), _is_unfinished(row), ~_is_queued(row)
