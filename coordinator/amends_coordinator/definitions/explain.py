@@ -96,14 +96,19 @@ class Explanation:
     children: tuple[Explanation, ...] = ()
 
 
-def explain(resolved: pb.SagaDefinition) -> Explanation:
-    """Explain a resolved definition, or raise `DescriptorError` if it is not resolved."""
+def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> Explanation:
+    """Explain a resolved definition, or raise `DescriptorError` if it is not resolved.
+
+    Each descendant appears once, under its first caller. `explained` has the versions that have appeared.
+    """
+    explained = explained or set()
+    explained.add(resolved.version)
     schema = Schema(resolved.descriptors)
     plan = plan_of(resolved, schema)
-    warnings, children, on_dead_letter = list(_warnings(resolved, plan, schema)), dict[str, Explanation](), None
+    warnings, children, on_dead_letter = list(_warnings(resolved, plan, schema)), list[Explanation](), None
     for path, call in child_calls(resolved):
-        if call.saga.version not in children:
-            child = children[call.saga.version] = explain(call.saga)
+        if call.saga.version not in explained:
+            children.append(child := explain(call.saga, explained))
             warnings += (replace(each, path=f"{path}.saga.{each.path}") for each in child.warnings)
     if resolved.HasField("on_dead_letter"):
         handler = explain(dead_letter_saga(resolved))
@@ -124,7 +129,7 @@ def explain(resolved: pb.SagaDefinition) -> Explanation:
         on_compensated=tuple(_steps("on_compensated", resolved.on_compensated, plan, schema)),
         warnings=tuple(warnings),
         on_dead_letter=on_dead_letter,
-        children=tuple(children.values()),
+        children=tuple(children),
     )
 
 

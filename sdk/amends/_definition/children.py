@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import accumulate
 from types import NoneType
 from typing import TYPE_CHECKING, Any, cast
 
@@ -11,15 +12,16 @@ from amends._definition.descriptors import descriptor_of
 from amends._definition.methods import Call, Child, Method
 from amends._definition.payloads import message_class
 from amends._definition.unused_calls import note_described
-from amends._shared.child_sagas import CHILD_PREFIX
+from amends._shared.child_sagas import CHILD_PREFIX, CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, descendants
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from google.protobuf.descriptor import MethodDescriptor
 
     from amends._definition.references import Scope
+    from amends.v1.saga_definition_pb2 import SagaDefinition
 
 
 class _SagaDescriptor:
@@ -55,7 +57,7 @@ def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, o
             f"{where} is the saga {name!r}, but a client-driven saga cannot have children: declare the parent with"
             " amends.Saga, or start that saga with client.run()"
         )
-    if path := _path_to(parent.saga, child.scope):
+    if path := next((path for scope, path in child.scope.family().items() if scope.saga == parent.saga), ()):
         raise DefinitionError(f"{where}: a saga cannot contain itself ({' -> '.join((parent.saga, *path))})")
     if child.detached and not may_detach:
         raise DefinitionError(
@@ -69,8 +71,26 @@ def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, o
         )
 
 
-def _path_to(name: str, scope: Scope) -> tuple[str, ...]:
-    """Return the sagas that lead from `scope` down to the one with this name, or () if there is none."""
-    if scope.saga == name:
-        return (name,)
-    return next(((scope.saga, *path) for child in scope.children if (path := _path_to(name, child))), ())
+def check_size(name: str, children: Sequence[Child]) -> None:
+    """Refuse children that no coordinator would register, before a definition holds a copy for each call.
+
+    Registration applies the exact limit to any request that it can receive, so only a larger one is refused here.
+    """
+    sent = accumulate(child.saga.definition().ByteSize() for child in children)
+    stored = accumulate(_stored_bytes(child.saga.definition()) for child in children)
+    if any(size > REGISTRATION_LIMIT_BYTES for size in sent) and any(size > CHILDREN_LIMIT_BYTES for size in stored):
+        raise DefinitionError(
+            f"saga {name!r}: its children and their descriptors exceed the limit of {CHILDREN_LIMIT_BYTES} bytes."
+            " Each step that calls a saga holds a copy of it, so call it from fewer steps, such as one for_each()"
+        )
+
+
+def _stored_bytes(child: SagaDefinition) -> int:
+    """Return a definition's size without the JSON names of its fields, which registration drops."""
+    size_bytes = child.ByteSize()
+    for definition in (child, *descendants(child)):
+        messages = [message for file in definition.descriptors.file for message in file.message_type]
+        for message in messages:  # the list grows
+            messages += message.nested_type
+            size_bytes -= sum(len(field.json_name) + 2 for field in message.field if field.json_name)
+    return size_bytes

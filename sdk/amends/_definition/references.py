@@ -33,7 +33,18 @@ class Scope:
 
     def total_changes(self) -> int:
         """Count the changes to this builder and its descendants, whose definitions are part of its own."""
-        return self.changes + sum(child.total_changes() for child in self.children)
+        return sum(each.changes for each in self.family()) if self.children else self.changes
+
+    def family(self) -> dict[Scope, tuple[str, ...]]:
+        """Return this builder and each descendant once, with the names of the sagas that lead down to it."""
+        paths: dict[Scope, tuple[str, ...]] = {self: (self.saga,)}
+        pending: list[Scope] = [self]
+        for parent in pending:  # the list grows
+            for child in parent.children:
+                if child not in paths:
+                    paths[child] = (*paths[parent], child.saga)
+                    pending.append(child)
+        return paths
 
     def __repr__(self) -> str:
         return f"saga {self.saga!r}"

@@ -17,6 +17,10 @@ CHILD_PREFIX = "saga:"
 """This and a child's name stands for the method of a call that is a saga."""
 DEAD_LETTER_PREFIX = "dead-letter::"
 """This and a definition's name is the name of the saga that calls its `on_dead_letter` step."""
+CHILDREN_LIMIT_BYTES = 3_000_000
+"""Of a definition's resolved children together. A reference of a few bytes may stand for megabytes."""
+REGISTRATION_LIMIT_BYTES = 4 << 20
+"""The largest request that a coordinator with default settings accepts."""
 
 
 def child_calls(definition: SagaDefinition) -> Iterator[tuple[str, Call]]:

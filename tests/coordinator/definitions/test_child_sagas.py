@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
@@ -14,6 +16,7 @@ from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import empty_definition, resolve_header
 from amends_coordinator.definitions.compiled import compile_definition
 from amends_coordinator.definitions.explain import explain
+from amends_coordinator.definitions.validation import registration
 from amends_coordinator.definitions.validation.durations import DAY_US, readable
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from definitions_test.v1 import lodging_pb2
@@ -207,6 +210,17 @@ def test_the_size_of_children_is_limited() -> None:
     large.descriptors.file.add(name="x" * 2_000_000)
     twice = definition(HEAD + step("a", 'saga { name: "trip" }') + step("b", 'saga { name: "trip" }'))
     assert "exceed 3000000 bytes" in faults(twice, registered={("trip", ""): large})["steps[1].action.saga"]
+
+
+def test_a_child_that_many_steps_call_is_resolved_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    written = definition(HEAD + step("a", nap()))
+    for _ in range(3):
+        child, written = written, definition(HEAD + step("a", "") + step("b", ""))
+        for each in written.steps:
+            each.action.saga.CopyFrom(child)
+    monkeypatch.setattr(registration, "version_of", version_of := Mock(wraps=registration.version_of))
+    resolve(written, announced=[ANNOUNCED], registered={("other", ""): written})  # `registered` bypasses the cache
+    assert version_of.call_count == 5
 
 
 def test_an_error_in_a_child_has_its_whole_path() -> None:

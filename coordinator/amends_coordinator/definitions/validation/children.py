@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.child_sagas import child_calls, is_reference
+from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, child_calls, is_reference
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import MAX_DEPTH
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation, ViolationList, quote
@@ -15,9 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from amends_coordinator.definitions.protobuf.schema import Schema
-
-CHILDREN_LIMIT_BYTES = 3_000_000
-"""Of a definition's resolved children together. A reference of a few bytes may stand for megabytes."""
 
 _CHILD_FIELDS = ("saga", "request", "detached")
 _KINDS_WITHOUT_EFFECTS = (pb.STEP_KIND_READ_ONLY, pb.STEP_KIND_WAIT)

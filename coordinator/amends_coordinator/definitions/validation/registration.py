@@ -136,14 +136,27 @@ def _resolve(
     steps_required: bool,
     templates_used: bool,
     registered: Mapping[tuple[str, str], pb.SagaDefinition] | None = None,
+    children: dict[str, bytes] | None = None,
 ) -> pb.SagaDefinition:
+    """`children` gathers the resolved descendants, so that one which many steps call is resolved once."""
+    children = {} if children is None else children
+
+    def resolve_child(child: pb.SagaDefinition) -> pb.SagaDefinition:
+        if (key := _cache_key(child, ())) not in children:
+            require_step_count(len(child.steps), len(child.on_compensated))
+            found = _resolve(
+                child, announced, steps_required=True, templates_used=True, registered=registered, children=children
+            )
+            children[key] = found.SerializeToString()
+        return pb.SagaDefinition.FromString(children[key])
+
     if has_too_many_entries(definition):
         raise InvalidDefinitionError((Violation("definition", TOO_MANY_ENTRIES),))
     resolved = pb.SagaDefinition()
     resolved.CopyFrom(definition)
     resolved.ClearField("version")
     resolved.ClearField("create_time")
-    resolve_children(resolved, partial(resolve, announced=announced, registered=registered), registered or {})
+    resolve_children(resolved, resolve_child, registered or {})
     violations = ViolationList()
     schema = _schema_for(resolved, announced, violations)
     check_files(resolved.descriptors, violations)

@@ -61,7 +61,7 @@ def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: Vi
     waits = {step.name for step in definition.steps if is_wait_kind(step)}
     if not waits and not any(map(awaited_child, definition.steps)):
         return
-    branches, message_of = _branches(definition, schema), FlowReaders(definition, schema).response_type
+    branches, message_of = _branches(definition, schema, {}), FlowReaders(definition, schema).response_type
     if (overrun := branches.overrun(definition.timeout.ToMicroseconds())) is not None:
         violations.add("timeout", overrun[1])
     after_rollback = {step.name: step for step in definition.on_compensated}
@@ -76,9 +76,13 @@ def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: Vi
                     violations.add(path, problem)
 
 
-def _branches(definition: pb.SagaDefinition, schema: Schema) -> Branches:
+def _branches(definition: pb.SagaDefinition, schema: Schema, longest_us: dict[str, int]) -> Branches:
+    """`longest_us` gathers the longest path of each descendant by its version, so that each is visited once."""
     children = {step.name: child for step in definition.steps if (child := awaited_child(step)) is not None}
-    sleeps_us = {name: _branches(child, Schema(child.descriptors)).longest_us() for name, child in children.items()}
+    for child in children.values():
+        if child.version not in longest_us:
+            longest_us[child.version] = _branches(child, Schema(child.descriptors), longest_us).longest_us()
+    sleeps_us = {name: longest_us[child.version] for name, child in children.items()}
     steps = [*definition.steps, *definition.on_compensated]
     return Branches(steps, FlowReaders(definition, schema).response_type, sleeps_us)
 

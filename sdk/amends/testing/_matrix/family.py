@@ -65,10 +65,12 @@ def with_path(site: WriteSite, path: str) -> WriteSite:
     return replace(site, changes=tuple(replace(each, step=path + each.step) for each in site.changes)) if path else site
 
 
-def signal_steps(saga: Saga[Any, Any], prefix: str = "") -> Iterator[tuple[str, Step[Any, Any]]]:
+def signal_steps(saga: Saga[Any, Any]) -> Iterator[tuple[str, Step[Any, Any]]]:
     """Yield the waits of a saga and its descendants by their keys in `signals=`, such as "shipment.delivered"."""
-    for step in (*saga.steps, *saga.steps_once_compensated):
-        if step.options.signal_class:
-            yield prefix + step.name, step
-        for child in filter(None, (call.method.child for call in calls_of(step))):
-            yield from signal_steps(child.saga, f"{child.saga.name}.")
+    for each in (family := [saga]):  # the list grows
+        for step in (*each.steps, *each.steps_once_compensated):
+            if step.options.signal_class:
+                yield step.name if each is saga else f"{each.name}.{step.name}", step
+            for child in filter(None, (call.method.child for call in calls_of(step))):
+                if child.saga not in family:
+                    family.append(child.saga)
