@@ -173,6 +173,10 @@ class CompiledDefinition:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
         return builder.build(saga, step, is_large=is_large)
 
+    def bind_partially(self, saga: Saga, step: StepName, direction: Direction, part: pb.MessageTemplate) -> bytes:
+        """Build a call's request from a part of its template. Raises `BindingError`."""
+        return Builder(part, self._requests[step, direction][1], self._scope).build(saga, is_partial=True)
+
     def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:
         """Return the size of a call's requests, or None if the step builds no such request."""
         return self._sizes.get((declared_name(step), direction))

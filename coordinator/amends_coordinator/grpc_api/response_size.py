@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     import grpc
     from google.protobuf.message import Message
 
+    from amends.v1.saga_definition_pb2 import SagaDefinition
     from amends_coordinator.ports.ledger import Ledger
 
 DEFAULT_LIMIT_BYTES = 4 << 20
@@ -35,6 +36,13 @@ DEFINITION_LIMIT_BYTES = 3_000_000  # without descriptors; still fits as the las
 SMALL_PAYLOAD_BYTES = 256  # a placeholder would save next to nothing
 
 M = TypeVar("M", bound="Message")
+
+
+def definition_size_problem(resolved: SagaDefinition) -> str:
+    """Describe a definition that is too large to be read back, or return ""."""
+    size = resolved.ByteSize() - resolved.descriptors.ByteSize()
+    is_too_large = size > DEFINITION_LIMIT_BYTES
+    return f"has {size} bytes without descriptors; at most {DEFINITION_LIMIT_BYTES}" if is_too_large else ""
 
 
 def unstated_limit_bytes(configured_bytes: int | None, ledger: Ledger) -> int:

@@ -111,10 +111,13 @@ class Builder:
             if binding.WhichOneof("source") in ("saga", "failure")
         ) + tuple(_fan_out_puts(template, place, scope))
 
-    def build(self, saga: Saga, item: StepName | None = None, *, is_large: bool = False) -> bytes:
+    def build(
+        self, saga: Saga, item: StepName | None = None, *, is_large: bool = False, is_partial: bool = False
+    ) -> bytes:
         """Return the serialized message. The builder of a fan-out needs the step name of an `item`.
 
-        `is_large` saves memory at the cost of time, and does not change the result.
+        `is_large` saves memory at the cost of time, and does not change the result. An `is_partial` message may lack
+        a proto2 `required` field.
 
         Raises:
             BindingError: A source is missing, or its value does not fit.
@@ -135,7 +138,7 @@ class Builder:
                 put(saga, own, built)
             if is_large and (self._place.step is None or built.IsInitialized()):
                 return serialize_large(built)
-            if self._place.step is None:  # A missing required field in the output must not block the commit.
+            if is_partial or self._place.step is None:  # A missing field in the output must not block the commit.
                 return built.SerializePartialToString(deterministic=True)
             return built.SerializeToString(deterministic=True)
         except DecodeError as error:

@@ -38,7 +38,7 @@ from amends_coordinator.definitions.payloads.constraints import check_item_count
 from amends_coordinator.definitions.protobuf.fields import find_path
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
     from google.protobuf.message import Message
@@ -87,7 +87,13 @@ class EntryChecks:
                 if problem := self._problem(gap, read):
                     problem += _FOR_CHILDREN if not self._step and problem.endswith(DECLARE) else ""
                     raise PayloadError(problem, path=gap.place)
+        self.check_fits(message, place)
+
+    def check_fits(self, message: Message, place: str, unknown: Container[str] = ()) -> None:
+        """Raise `PayloadError` for a value that does not fit where it is bound. For `unknown`, see `complete`."""
         for read in self._risky if payload_form(self._root) else self._reads:
+            if read.path and read.path[0].name in unknown:
+                continue
             try:
                 _check_fit(message, read)
             except ValueError as error:

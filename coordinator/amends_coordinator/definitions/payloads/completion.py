@@ -30,6 +30,8 @@ from amends_coordinator.definitions.payloads.constraints import check_item_count
 from amends_coordinator.definitions.payloads.wire import comparable
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from google.protobuf.descriptor import FieldDescriptor
     from google.protobuf.message import Message
 
@@ -61,7 +63,14 @@ class Gap(NamedTuple):
     place: str
 
 
-def complete(message: Message, place: str, *, sender: Sender = Sender.SDK, constrained: bool = True) -> list[Gap]:
+def complete(
+    message: Message,
+    place: str,
+    *,
+    sender: Sender = Sender.SDK,
+    constrained: bool = True,
+    unknown: Collection[str] = (),
+) -> list[Gap]:
     """Fill in defaults, check every field and put each value in its stored form.
 
     Args:
@@ -69,13 +78,14 @@ def complete(message: Message, place: str, *, sender: Sender = Sender.SDK, const
         place: The payload's name in errors.
         sender: Who sent it.
         constrained: False leaves `Field` constraints to the payload's constructor, which orders them with validators.
+        unknown: The names of the payload's own fields to pass over, because a dry run lacks their values.
 
     Raises:
         PayloadError: A field is missing or invalid.
     """
     completion = _Completion(sender if marks_of(message) is None else Sender.PYTHON, constrained=constrained)
     if payload_form(message.DESCRIPTOR):  # type: ignore[arg-type]  # the stubs declare a union of two implementations
-        completion.visit(message, (), place)
+        completion.visit(message, (), place, unknown)
     return completion.gaps
 
 
@@ -107,13 +117,14 @@ class _Completion:
         self._sender, self._constrained = sender, constrained
         self.gaps: list[Gap] = []
 
-    def visit(self, message: Any, path: Path, place: str) -> None:
+    def visit(self, message: Any, path: Path, place: str, unknown: Collection[str] = ()) -> None:
         rules, sent = class_rules(message.DESCRIPTOR), marks_of(message)
         assert rules is not None
         if rules.form == UNION and len(message.ListFields()) != 1:
             raise PayloadError(f"{_name(path)}: expected one of {', '.join(rules.fields)}", path=place)
         marks, validated = _kept_marks(message, sent), _validated_fields(message, sent)
-        for field in message.DESCRIPTOR.fields:
+        fields = message.DESCRIPTOR.fields
+        for field in [each for each in fields if each.name not in unknown] if unknown else fields:
             rule, inner, at = rules.fields[field.name], (*path, field), f"{place}.{field.name}"
             is_default = sent is not None and field.number in sent.default_fields
             if has_value(message, field):

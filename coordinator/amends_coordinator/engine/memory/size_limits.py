@@ -60,14 +60,14 @@ class SizeLimits:
             size = definition.size_of(intent.step, intent.direction)
             if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
                 least_bytes = size.request_bytes(saga, intent.step, measure=True)
-                self._check_request(intent, definition, least_bytes, "at least ")
+                self.check_request(intent, definition, least_bytes, "at least ")
                 is_large = least_bytes > LARGE_MESSAGE_BYTES
         request = definition.bind(saga, intent.step, intent.direction, is_large=is_large)
         if len(request) > self.payload_bytes:
-            self._check_request(intent, definition, len(request))
+            self.check_request(intent, definition, len(request))
         return request
 
-    def _check_request(self, intent: Intent, definition: CompiledDefinition, size_bytes: int, bound: str = "") -> None:
+    def check_request(self, intent: Intent, definition: CompiledDefinition, size_bytes: int, bound: str = "") -> None:
         """Raise `BindingError` if a request is too large.
 
         An oversized action fails safely while the saga can still roll back. Every other call must be delivered, and

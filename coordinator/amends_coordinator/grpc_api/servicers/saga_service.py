@@ -30,7 +30,7 @@ from amends_coordinator.grpc_api.mapping import (
 )
 from amends_coordinator.grpc_api.message_budget import request_age_s
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES
+from amends_coordinator.grpc_api.response_size import definition_size_problem
 from amends_coordinator.grpc_api.servicers.listing import ParticipantFilter, definition_page, saga_page, saga_query
 from amends_coordinator.grpc_api.servicers.operator_service import actor_name, command_actor
 from amends_coordinator.grpc_api.trace_context import trace_context
@@ -241,8 +241,8 @@ class SagaService:
         """Resolve a definition and check that it can be read back."""
         resolved = resolve(definition, announced=announced, registered=registered)
         checks = Checks()
-        if (size := resolved.ByteSize() - resolved.descriptors.ByteSize()) > DEFINITION_LIMIT_BYTES:
-            checks.fault("definition", f"has {size} bytes without descriptors; at most {DEFINITION_LIMIT_BYTES}")
+        if problem := definition_size_problem(resolved):
+            checks.fault("definition", problem)
         checks.raise_if_any()
         return as_stored(resolved, self._clock.now())
 

@@ -86,7 +86,7 @@ def tests_presence(leaf: FieldDescriptor) -> bool:
 
 def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool) -> Any:
     rule = field_rule(field)
-    if needs_validation and rule is not None and _may_change(rule):
+    if needs_validation and rule is not None and may_change(rule):
         marks = marks_of(message)
         if marks is None or not marks.validated:
             raise UnreadableFieldError(
@@ -110,7 +110,8 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
     return getattr(message, field.name) if is_repeated(field) and (why is not Absence.NULL or rule is None) else None
 
 
-def _may_change(rule: PayloadField) -> bool:
+def may_change(rule: PayloadField) -> bool:
+    """Return whether a field's class may replace the value that it gets."""
     transforms = (f'"{name}": true' in rule.value.constraints for name in TRANSFORMS)
     return rule.validator == PayloadField.VALIDATOR_CHANGES or any(transforms)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from copy import deepcopy
+from dataclasses import replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -11,14 +13,14 @@ import typer
 from amends._definition.payloads.declarations import payload_classes
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
-from amends._shared.child_sagas import child_calls, is_reference
+from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, child_calls, is_reference
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import Candidate, candidates
 from amends.cli.connection import call, is_ledger_url
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
-from amends.errors import CoordinatorError
+from amends.errors import CoordinatorError, DefinitionError
 from amends.participant._code_check import CHECK_TIMEOUT_S, add_declared_sagas, finding_lines
 from amends.participant._dispatch.services import descriptors_of
 from amends.participant._dry_import import dry_import
@@ -26,12 +28,14 @@ from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitie
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from amends.participant._dispatch.services import ServedService
     from amends.v1.saga_definition_pb2 import SagaDefinition
 
     Registered = Mapping[tuple[str, str], SagaDefinition]
+    Copies = list[tuple[SagaDefinition, SagaDefinition]]
+    """Children that are references, each with the definition that replaces it."""
 
 Targets = Annotated[
     list[str],
@@ -128,45 +132,76 @@ def checked_together(given: Sequence[Candidate], address: str | None) -> list[Ch
     registered: dict[tuple[str, str], SagaDefinition] = {}
 
     def link(definition: SagaDefinition, ancestors: frozenset[str]) -> None:
+        copies: Copies = []
         for _, child_call in child_calls(definition):
             child, key = child_call.saga, (child_call.saga.name, child_call.saga.version)
             if not is_reference(child):
                 link(child, ancestors | {child.name})
                 continue
             if child.name in by_name.keys() - ancestors:
-                link(named := deepcopy(by_name[child.name]), ancestors | {child.name})
+                named = linked(child.name, ancestors)
                 if not child.version or child.version == checked_definition(named, "", registered).version:
-                    child.CopyFrom(named)
+                    copies.append((child, named))
                     continue
             if address is not None and key not in registered:
                 request = GetSagaDefinitionRequest(name=child.name, version=child.version)
                 registered[key] = call(address, lambda api: api.sagas.GetSagaDefinition, request).definition
+        size_bytes = sum(named.ByteSize() for _, named in copies)
+        for child, named in copies if size_bytes <= REGISTRATION_LIMIT_BYTES else _shrunk(copies, registered):
+            child.CopyFrom(named)
 
-    for each in given:
-        if each.definition is not None:
-            link(each.definition, frozenset({each.name}))
-    return [_checked(each, registered) for each in given]
+    @lru_cache(maxsize=16)
+    def linked(name: str, ancestors: frozenset[str]) -> SagaDefinition:
+        link(named := deepcopy(by_name[name]), ancestors | {name})
+        return named
+
+    return [_checked(each, link, registered) for each in given]
 
 
-def _checked(candidate: Candidate, registered: Registered) -> Checked:
-    """Validate and explain a candidate, which may have failed to build."""
+def _shrunk(copies: Copies, registered: Registered) -> Copies:
+    """Resolve children that would not fit in a request, which drops their unused files. Raises `DefinitionError`."""
+    from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
+
+    shrunk: Copies = []
+    for child, named in copies:
+        try:
+            shrunk.append((child, resolve(named, registered=registered)))
+        except InvalidDefinitionError as error:
+            raise DefinitionError(f"child saga {named.name!r}: {error}") from error
+        if sum(each.ByteSize() for _, each in shrunk) > CHILDREN_LIMIT_BYTES:
+            raise DefinitionError(f"the children and their descriptors exceed {CHILDREN_LIMIT_BYTES} bytes")
+    return shrunk
+
+
+def _checked(
+    candidate: Candidate, link: Callable[[SagaDefinition, frozenset[str]], None], registered: Registered
+) -> Checked:
+    """Link, validate and explain a candidate, which may have failed to build."""
     # Imported here and below, so that other commands start without loading the coordinator.
     from amends_coordinator.definitions.errors import Violation
 
-    if candidate.definition is None:
-        faults = (Violation("", candidate.fault),)
-        return Checked(source=candidate.source, name=candidate.name, definition=None, faults=faults)
-    return checked_definition(candidate.definition, candidate.source, registered)
+    fault = candidate.fault
+    if candidate.definition is not None:
+        try:
+            link(candidate.definition, frozenset({candidate.name}))
+            return checked_definition(candidate.definition, candidate.source, registered)
+        except DefinitionError as error:
+            fault = str(error)
+    return Checked(source=candidate.source, name=candidate.name, definition=None, faults=(Violation("", fault),))
 
 
 def checked_definition(definition: SagaDefinition, source: str, registered: Registered | None = None) -> Checked:
     """Validate and explain a definition."""
     from amends_coordinator.definitions.explain import explain
     from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
+    from amends_coordinator.dry_run import refusals
 
     name = definition.name
     try:
         resolved = resolve(definition, registered=registered)
+        refused = refusals(definition, resolved)
     except InvalidDefinitionError as error:
         return Checked(source=source, name=name, definition=definition, faults=error.faults)
-    return Checked(source=source, name=name, definition=definition, explanation=explain(resolved))
+    explanation = explain(resolved)
+    explanation = replace(explanation, warnings=(*explanation.warnings, *refused))
+    return Checked(source=source, name=name, definition=definition, explanation=explanation)

@@ -1,0 +1,197 @@
+"""Finds the refusals that a saga meets whatever its input and its responses are, for `amends check`.
+
+The dry run builds each request from what is *known*: its literals, and the fields that it copies from a known field of
+the input or of another request. What it knows of a child's request, it knows of the child's input. It then applies the
+coordinator's checks to the known fields. A step counts unless a known field skips it.
+
+Registration accepts all these definitions, because their other paths may work.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from amends._shared.child_sagas import REGISTRATION_LIMIT_BYTES
+from amends._shared.inputs import parse_size, variable
+from amends._shared.payloads.reading import may_change
+from amends._shared.payloads.rules import field_rule
+from amends._shared.step_forms import time_source
+from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.model.ids import Instant, SagaId, StepName
+from amends_coordinator.core.model.plan import (
+    LONGEST_SLEEP_US,
+    MAX_DESCENDANTS,
+    MAX_ITEMS,
+    ForEachPlan,
+    SleepPlan,
+    UnreadableResponseError,
+)
+from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.states import ACTION, StepKind
+from amends_coordinator.definitions.bindings.builders import source_of
+from amends_coordinator.definitions.bindings.entry import EntryChecks
+from amends_coordinator.definitions.bindings.flow import as_binding
+from amends_coordinator.definitions.catalog import Catalog
+from amends_coordinator.definitions.compiled import calls_of
+from amends_coordinator.definitions.errors import BindingError, InvalidDefinitionError, PayloadError, Violation
+from amends_coordinator.definitions.payloads.completion import Need, Sender, complete
+from amends_coordinator.definitions.plans import as_stored
+from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
+from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.validation.durations import readable
+from amends_coordinator.engine.memory.size_limits import SizeLimits
+from amends_coordinator.grpc_api.response_size import definition_size_problem
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from google.protobuf.descriptor import FieldDescriptor
+
+    from amends_coordinator.core.model.states import Direction
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+
+_Names = frozenset[str]
+
+
+def refusals(sent: pb.SagaDefinition, resolved: pb.SagaDefinition) -> list[Violation]:
+    """Return what a coordinator with this process's size settings would refuse.
+
+    Raises:
+        InvalidDefinitionError: The definition is too large for any coordinator.
+    """
+    if problem := definition_size_problem(resolved):
+        raise InvalidDefinitionError((Violation("definition", problem),))
+    payload_bytes = parse_size(variable("AMENDS_PAYLOAD_LIMIT_BYTES")) or 1 << 20
+    saga_bytes = parse_size(variable("AMENDS_SAGA_LIMIT_BYTES")) or 64 * max(payload_bytes, 1 << 20)
+    run = _DryRun(SizeLimits(payload_bytes=payload_bytes, saga_bytes=saga_bytes))
+    if sent.ByteSize() > (limit_bytes := max(REGISTRATION_LIMIT_BYTES, 4 * payload_bytes)):
+        problem = f"it has {sent.ByteSize()} bytes, and a request may have {limit_bytes}"
+        run.found.append(Violation("definition", f"{problem}; raise AMENDS_PAYLOAD_LIMIT_BYTES"))
+    fields = Schema(resolved.descriptors).message(resolved.input_type).fields_by_name
+    with run.reporting("definition"):
+        run.saga(resolved, b"", frozenset(fields), None, "")
+    return run.found
+
+
+@dataclass(slots=True)
+class _State:
+    """One saga of a dry run. `known` has the step and the name of each known field. The step "" is the input."""
+
+    compiled: CompiledDefinition
+    saga: Saga
+    known: set[tuple[str, str]]
+
+    def knows(self, binding: pb.Binding) -> bool:
+        kind, step, path = source_of(binding) or ("", "", "")
+        return kind != "step_response" and (step, path.partition(".")[0]) in self.known
+
+
+class _DryRun:
+    def __init__(self, limits: SizeLimits) -> None:
+        self.found: list[Violation] = []
+        self._limits, self._catalog, self._now = limits, Catalog(), Instant(time.time_ns() // 1_000)
+        self._lengths_us: dict[object, int] = {}
+
+    def saga(self, definition: pb.SagaDefinition, value: bytes, unknown: _Names, room: int | None, at: str) -> int:
+        """Check a saga, and return how long it surely sleeps before its pivot. `core.children` explains `room`.
+
+        Raises:
+            PayloadError: The saga cannot start.
+        """
+        if (key := (definition.version, value, unknown, room)) in self._lengths_us:
+            return self._lengths_us[key]
+        compiled, now = self._catalog.compiled(as_stored(definition)), self._now
+        kind = compiled.schema.message(definition.input_type)
+        times: dict[str, Any] = dict.fromkeys(("created_time", "updated_time", "progress_time", "deadline_time"), now)
+        saga = Saga(id=SagaId(""), plan=compiled.plan, input=value, **times)
+        EntryChecks(definition, compiled.schema, kind).check_fits(message_class(kind).FromString(value), "", unknown)
+        self._limits.check_start(saga, compiled)
+        state = _State(compiled, saga, {("", each.name) for each in kind.fields if each.name not in unknown})
+        room = MAX_DESCENDANTS // max(compiled.plan.child_call_count, 1) if room is None else room
+        ends_us: dict[str, int] = {}
+        for group, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
+            for index, step in enumerate(steps):
+                ends_us[step.name] = begin_us = max((ends_us[name] for name in step.after), default=0)
+                with self.reporting(place := f"{at}{group}[{index}]"):
+                    ends_us[step.name] += self._step(state, step, room, begin_us, place)
+        return self._lengths_us.setdefault(key, max(ends_us.values(), default=0))
+
+    def _step(self, state: _State, step: pb.Step, room: int, begin_us: int, at: str) -> int:
+        """Check a step that begins no earlier than `begin_us`, and return how long it surely sleeps."""
+        plan, payloads = state.compiled.plan, state.saga.payloads
+        planned, count = plan.by_name[StepName(step.name)], None
+        if state.knows(pb.Binding(input=step.participant_input)):
+            state.compiled.participant(state.saga, planned.name)
+        if isinstance(planned.form, ForEachPlan) and state.knows(as_binding(step.for_each)):
+            count = planned.form.count(payloads)
+        runs = planned.when is None or (planned.when(payloads) if state.knows(as_binding(step.when)) else None)
+        limit = min(room, MAX_ITEMS) if planned.declared.has_child and runs is not False else MAX_ITEMS
+        if count is not None and count > limit:
+            raise PayloadError(f"the list has {count} items, and step {step.name} takes at most {limit}")
+        if runs is False or count == 0:
+            return 0
+        length_us = self._calls(state, step, room // (count or 1), at)
+        if isinstance(sleep := planned.form, SleepPlan):
+            length_us = sleep.duration_us
+            if sleep.read_us is not None and state.knows(as_binding(time_source(step))):
+                length_us = max(0, sleep.read_us(payloads) - (self._now + begin_us if sleep.is_until else 0))
+        if planned.reads_time and length_us >= LONGEST_SLEEP_US:
+            raise PayloadError(f"step {step.name} would sleep beyond the limit of 366 days")
+        if planned.kind is StepKind.PIVOT or plan.is_forward_only(planned.name):
+            return 0  # The timeout no longer rolls the saga back.
+        is_sure = runs and (count or not step.HasField("for_each"))
+        if length_us + (begin_us if is_sure and not plan.has_default_timeout else 0) >= plan.timeout_us:
+            timeout = readable(plan.timeout_us)
+            raise PayloadError(f"step {step.name} would sleep beyond the timeout of {plan.name} ({timeout})")
+        return length_us if is_sure else 0
+
+    def _calls(self, state: _State, step: pb.Step, room: int, at: str) -> int:
+        """Check a step's calls, and return how long the child of its action surely sleeps."""
+        lengths_us: dict[Direction, int] = {}
+        for direction, call in calls_of(step):
+            with self.reporting(place := f"{at}.{direction.lower()}"):
+                request, unknown = self._request(state, step, direction, call)
+                if call.HasField("saga"):
+                    lengths_us[direction] = self.saga(call.saga, request, unknown, room, f"{place}.saga.")
+        return lengths_us.get(ACTION, 0)
+
+    def _request(self, state: _State, step: pb.Step, direction: Direction, call: pb.Call) -> tuple[bytes, _Names]:
+        """Build and check what is known of a request. Return it with the names of its unknown fields."""
+        compiled, name, template = state.compiled, StepName(step.name), deepcopy(call.request)
+        kind, parse = compiled.request_parser(name, direction)
+        unknown = {field.name for field in kind.fields if _may_change(field)}
+        for binding in call.request.bindings:
+            if not (binding.HasField("default_value") or state.knows(binding)):
+                unknown.add(binding.target.partition(".")[0].partition("[")[0])
+                template.bindings.remove(binding)
+                template.forwards_message = False
+        request = compiled.bind_partially(state.saga, name, direction, template)
+        now = self._now
+        intent = Intent(step=name, direction=direction, method="", request=request, created_time=now, updated_time=now)
+        self._limits.check_request(intent, compiled, len(request))
+        gaps = complete(parsed := parse(request), "request", sender=Sender.PYTHON, unknown=unknown)
+        unknown |= {gap.path[0].name for gap in gaps if gap.need is not Need.RUN_VALIDATOR}
+        if direction is ACTION and not step.HasField("for_each"):
+            state.saga = replace(state.saga, intents=(*state.saga.intents, intent))
+            state.known |= {(name, each.name) for each in kind.fields if each.name not in unknown}
+        return parsed.SerializePartialToString(deterministic=True), frozenset(unknown)
+
+    @contextmanager
+    def reporting(self, path: str) -> Generator[None]:
+        """Record a refusal, and go on after the block."""
+        try:
+            yield
+        except (BindingError, PayloadError, UnreadableResponseError) as error:
+            self.found.append(Violation(path, f"this fails whenever a saga reaches it: {error}"))
+
+
+def _may_change(field: FieldDescriptor) -> bool:
+    """Whether a Python class may replace the field's value, or a value inside it."""
+    inner = [each for kind in reachable_types(field.message_type) for each in kind.fields] if field.message_type else []
+    return any(map(may_change, filter(None, map(field_rule, (field, *inner)))))
