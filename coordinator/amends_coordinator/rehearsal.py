@@ -28,11 +28,13 @@ from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.announcements import Announcement
+from amends_coordinator.engine.registry.embedded_registry import unserved_calls
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
 from amends_coordinator.grpc_api.server import all_handlers
+from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
 from amends_coordinator.ledger.memory.ledger import MemoryStore
 from amends_coordinator.ledger.memory.watched import LedgerWrite, WatchedLedger
 from amends_coordinator.ports.participants import CallRequest
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
     from structlog.typing import FilteringBoundLogger
 
-    from amends_coordinator.core.model.plan import StoredDefinition
+    from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.definitions.compiled import CompiledDefinition
 
 __all__ = [
@@ -62,6 +64,7 @@ __all__ = [
     "RehearsedCoordinator",
     "RehearsedIds",
     "RehearsedParticipant",
+    "refused_settings",
     "sleeps_ending_before",
 ]
 
@@ -164,6 +167,18 @@ class RehearsedCatalog(Catalog):
             return self._shared[key]
 
 
+class RehearsedRegistry(Registry):
+    """Warns of a definition that embedded mode would refuse. All participants count as one application."""
+
+    warn: Callable[[str], None]
+
+    def check_plan(self, plan: Plan) -> None:
+        """See `Registry`."""
+        services = {name for each in self.participants() for name in each.participant.services}
+        for fault in unserved_calls(plan, self.participants(), services):
+            self.warn(f"embedded mode would refuse saga {plan.name!r}: {fault}")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RehearsedParticipant:
     """A participant of a rehearsal."""
@@ -175,9 +190,9 @@ class RehearsedParticipant:
 
 
 class RehearsedCoordinator:
-    """One run of a coordinator, from `start` to `kill` or `stop`."""
+    """One run of a coordinator, from `start` to `kill` or `stop`. `warn` gets what production would refuse."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each is given by name
         self,
         *,
         node: str,
@@ -188,15 +203,17 @@ class RehearsedCoordinator:
         hooks: CoordinatorHooks,
         ledger_name: str,
         settings: Mapping[str, float],
+        warn: Callable[[str], None],
     ) -> None:
         self._ledger = WatchedLedger(store, around=self, clock=clock)
         self._hooks = hooks
         self._participants = participants
         telemetry = RehearsedTelemetry(hooks)
         engine_settings = EngineSettings(**settings)  # type: ignore[arg-type]  # counts among them are whole numbers
-        limit_bytes = engine_settings.payload_limit_bytes
+        self._limit_bytes = limit_bytes = engine_settings.payload_limit_bytes
         catalog = RehearsedCatalog(ledger_name=ledger_name)
-        self._registry = Registry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
+        self._registry = RehearsedRegistry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
+        self._registry.warn = warn
         self._channels = FixedChannels(
             {each.name: each.channel for each in participants},
             clock=clock,
@@ -250,6 +267,7 @@ class RehearsedCoordinator:
         known = {each.participant.name for each in self._registry.participants()}
         for participant in self._participants:
             if participant.name not in known:
+                self._check_registration(participant)
                 await self._registry.announce(_announcement(participant))
         self._running = asyncio.create_task(self._engine.run(), name="run coordinator")
         self._running.add_done_callback(self._ended)
@@ -285,6 +303,16 @@ class RehearsedCoordinator:
         await self._engine.stop(0.0)
         await self._channels.withdraw()
 
+    def _check_registration(self, participant: RehearsedParticipant) -> None:
+        checks = Checks()
+        if participant.services:  # The SDK has its own words for a participant without any.
+            checks.services("services", participant.services)
+        checks.descriptors("descriptors", participant.descriptors, limit_bytes=self._limit_bytes)
+        try:
+            checks.raise_if_any()
+        except InvalidRequestError as error:
+            self._registry.warn(f"a ParticipantServer could not register participant {participant.name!r}: {error}")
+
     def _ended(self, running: asyncio.Task[None]) -> None:
         error = None if running.cancelled() else running.exception()
         if error is not None:
@@ -302,11 +330,23 @@ def _announcement(participant: RehearsedParticipant) -> Announcement:
     )
 
 
-def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[str, str]]:
-    """Yield the saga and the step of each sleep that has ended, and whose `until` field is earlier than `time`."""
+def refused_settings(settings: Mapping[str, float]) -> list[str]:
+    """Return why embedded mode would refuse these settings."""
+    from amends_coordinator.embedding import EmbeddedSettings  # slow to import
+    from amends_coordinator.settings import SettingsError
+
+    try:
+        EmbeddedSettings.of("sqlite:///unopened.db", settings)
+    except SettingsError as error:
+        return error.faults
+    return []
+
+
+def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[str, str, str]]:
+    """Yield the definition, saga and step of each sleep that has ended, and whose `until` is earlier than `time`."""
     for saga in (record.stored.saga for record in store.records.values()):
         for name in sorted(saga.plan.sleeps):
             sleep, action = saga.plan.by_name[name].form, saga.intent(name, ACTION)
             read_us = sleep.read_us if isinstance(sleep, SleepPlan) and sleep.is_until else None
             if read_us and action and action.state is IntentState.SUCCEEDED and read_us(saga.payloads) < time:
-                yield saga.id, name
+                yield saga.plan.name, saga.id, name

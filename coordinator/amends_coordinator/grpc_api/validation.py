@@ -13,11 +13,13 @@ from amends._shared.waits import LONGEST_SAGA_US
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Violation, quote
+from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from google.protobuf.any_pb2 import Any as AnyMessage
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
     from google.protobuf.duration_pb2 import Duration
     from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -145,6 +147,11 @@ class Checks:
     def size(self, path: str, size: int, *, limit_bytes: int) -> None:
         if size > limit_bytes:
             self.fault(path, f"has {size} bytes; at most {limit_bytes} are accepted (AMENDS_PAYLOAD_LIMIT_BYTES)")
+
+    def descriptors(self, path: str, files: FileDescriptorSet, *, limit_bytes: int) -> None:
+        self.size(path, files.ByteSize(), limit_bytes=limit_bytes)
+        if has_too_many_entries(files):
+            self.fault(path, TOO_MANY_ENTRIES)
 
     def page_size(self, path: str, size: int) -> int:
         if not 0 <= size <= PAGE_SIZE_LIMIT:

@@ -35,10 +35,15 @@ def check_type(name: str, value: object, expected: type) -> None:
         raise InvalidParticipantError(f"{name} must be of type {expected.__name__}, got {type(value).__name__}")
 
 
-def check_name_and_coordinator(name: object, coordinator: str) -> None:
-    """Require a valid participant name and coordinator target."""
+def check_name(name: object) -> None:
+    """Require a valid participant name."""
     if not isinstance(name, str) or not NAME.fullmatch(name):
         raise InvalidParticipantError(f"invalid participant name {name!r}: it must match {NAME.pattern}")
+
+
+def check_name_and_coordinator(name: object, coordinator: str) -> None:
+    """Require a valid participant name and coordinator target."""
+    check_name(name)
     try:
         check_target(coordinator)
     except InvalidAddressError as error:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import signal
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Sequence, Sized
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -138,7 +138,7 @@ class ParticipantServer:
         self._stop_grace_s = arguments.seconds("stop_grace_s", stop_grace_s)
         self._threads = arguments.integer("threads", threads, 1)
         self._interceptors = arguments.items(interceptors)
-        _check_interceptors(self._interceptors)
+        check_interceptors(self._interceptors)
         arguments.check_type("call_streams", call_streams, bool)
         if exception_details is not None:
             arguments.check_type("exception_details", exception_details, bool)
@@ -172,10 +172,7 @@ class ParticipantServer:
         if self._running is not None:
             raise InvalidParticipantError("the server is running: add() every servicer before start() or serve()")
         for service in read_servicer(servicer):
-            check_streams(servicer, service)
-            if service.name in self._services:
-                raise InvalidParticipantError(f"{service.name} was added already: serve each service once")
-            self._services[service.name] = service
+            add_service(self._services, servicer, service)
 
     async def start(self) -> None:
         """Start listening and registering, without waiting for the coordinator.
@@ -187,8 +184,7 @@ class ParticipantServer:
         async with self._lifecycle_lock:
             if self._running is not None:
                 raise InvalidParticipantError(f"participant {self._name} is already running: stop() it first")
-            if not self._services:
-                raise InvalidParticipantError(f"participant {self._name} serves nothing: add() a servicer first")
+            require_services(self._name, self._services)
             stop_dry_import(self._services.values())
             self._running = await self._start()
 
@@ -309,7 +305,22 @@ class ParticipantServer:
         log.info("participant %s stopped", self._name)
 
 
-def _check_interceptors(interceptors: Sequence[object]) -> None:
+def add_service(added: dict[str, ServedService], servicer: object, service: ServedService) -> None:
+    """Add one service of a servicer by its name, or raise `InvalidParticipantError`."""
+    check_streams(servicer, service)
+    if service.name in added:
+        raise InvalidParticipantError(f"{service.name} was added already: serve each service once")
+    added[service.name] = service
+
+
+def require_services(name: str, services: Sized) -> None:
+    """Raise `InvalidParticipantError` for a participant without services."""
+    if not services:
+        raise InvalidParticipantError(f"participant {name} serves nothing: add() a servicer first")
+
+
+def check_interceptors(interceptors: Sequence[object]) -> None:
+    """Raise `InvalidParticipantError` for an interceptor that a `ParticipantServer` cannot use."""
     for each in interceptors:
         if not isinstance(each, grpc.aio.ServerInterceptor):  # gRPC's own error does not name the class
             raise InvalidParticipantError(

@@ -23,7 +23,7 @@ FIXTURE = "fault_case"
 MARK = "fault_matrix"
 HARMLESS_FIXTURES = frozenset({FIXTURE, "request", "event_loop_policy"})
 """Fixtures that no world relies on. pytest-asyncio adds the last one to every test."""
-UNMET, NOT_RUN = "fault_matrix_unmet", "fault_matrix_not_run"
+UNMET, NOT_RUN, WARNING = "fault_matrix_unmet", "fault_matrix_not_run", "fault_matrix_warning"
 """Names of user properties, which carry a test's notes to the summary from any worker process."""
 
 
@@ -83,6 +83,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
     if case is not None and not case.was_run and outcome.excinfo is None:
         forgotten = pytest.fail.Exception(f"the case was not run: call {FIXTURE}.run()", pytrace=False)
         outcome.force_exception(forgotten)
+    if case is not None and case.result is not None:
+        pyfuncitem.user_properties.extend((WARNING, f"warning: {text}") for text in case.result.warnings)
     if case is not None and case.result is not None and case.result.consistent:
         if case.result.skip_reason:
             pyfuncitem.user_properties.append((NOT_RUN, f"{pyfuncitem.originalname}: {case.result.skip_reason}"))
@@ -94,10 +96,12 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Count the cases whose fault never fired, and list the calls that no case runs."""
-    reports = (report for status in ("passed", "skipped") for report in terminalreporter.stats.get(status, ()))
+    """Count the cases whose fault never fired, and list the calls that no case runs and each warning once."""
+    reports = (
+        report for status in ("passed", "skipped", "failed") for report in terminalreporter.stats.get(status, ())
+    )
     notes = [note for report in reports for note in getattr(report, "user_properties", ())]
-    lines = sorted({text for name, text in notes if name == NOT_RUN})
+    lines = sorted({text for name, text in notes if name in (NOT_RUN, WARNING)})
     if unmet := sum(name == UNMET for name, _ in notes):
         lines.insert(0, f"{unmet} skipped because the fault was never triggered")
     if lines:

@@ -55,6 +55,7 @@ class JobResult:
     consistent: bool
     met: bool
     text: str
+    warnings: tuple[str, ...] = ()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -79,6 +80,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _print(f"{len(unmet)} skipped because the fault was never triggered: {', '.join(unmet)}")
     for reason in sorted({result.text for result in results if result.consistent and result.text}):
         _print(reason)
+    for warning in sorted({text for result in results for text in result.warnings}):
+        _print(f"warning: {warning}")
     for import_path in () if options.case else options.matrix:
         if missing := load(import_path).not_run():
             _print(f"no case of {import_path} runs: {', '.join(missing)}")
@@ -118,7 +121,7 @@ def run_job(job: Job) -> JobResult:
     except Exception:  # noqa: BLE001 - report it and run the other cases
         return JobResult(consistent=False, met=True, text=f"{job.case} could not be run\n{traceback.format_exc()}")
     text = result.skip_reason if result.consistent else result.report(replay=job.command)
-    return JobResult(consistent=result.consistent, met=result.met, text=text)
+    return JobResult(consistent=result.consistent, met=result.met, text=text, warnings=result.warnings)
 
 
 def _names(matrix: AnyMatrix, wanted: Sequence[str]) -> Iterable[str]:

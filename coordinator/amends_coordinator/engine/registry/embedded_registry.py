@@ -15,7 +15,7 @@ from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Sequence
 
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
@@ -113,22 +113,27 @@ class EmbeddedRegistry(Registry):
 
     def check_plan(self, plan: Plan) -> None:
         """Refuse a step that nothing serves: unlike a remote participant, the application cannot add it later."""
-        known = {(each.participant.name, name) for each in self.participants() for name in each.participant.services}
-        faults: dict[str, None] = {}
-        if plan.built_by and all(name != plan.built_by for _, name in known):
-            faults[f"this application does not serve {plan.built_by}: add it to services= of amends.embedded"] = None
-        for step in (*plan.steps, *plan.on_compensated):
-            for _, call in step.calls():
-                if call.method == EFFECT_METHOD:
-                    continue
-                service = call.method.partition("/")[0]
-                serving = {participant for participant, name in known if name == service}
-                if not serving:
-                    faults[f"this application does not serve {service}: add it to services= of amends.embedded"] = None
-                elif step.participant and step.participant not in serving and service in self._services:
-                    faults[
-                        f"participant {step.participant} is not in this application: remove participant= from the "
-                        f'step, or pass name="{step.participant}" to amends.embedded'
-                    ] = None
-        if faults:
+        if faults := unserved_calls(plan, self.participants(), self._services):
             raise InvalidDefinitionError(tuple(Violation("steps", text) for text in faults))
+
+
+def unserved_calls(plan: Plan, participants: Sequence[Announced], own_services: Container[str]) -> list[str]:
+    """Describe the calls of a plan that an application with `own_services` cannot make."""
+    known = {(each.participant.name, name) for each in participants for name in each.participant.services}
+    faults: dict[str, None] = {}
+    if plan.built_by and all(name != plan.built_by for _, name in known):
+        faults[f"this application does not serve {plan.built_by}: add it to services= of amends.embedded"] = None
+    for step in (*plan.steps, *plan.on_compensated):
+        for _, call in step.calls():
+            if call.method == EFFECT_METHOD:
+                continue
+            service = call.method.partition("/")[0]
+            serving = {participant for participant, name in known if name == service}
+            if not serving:
+                faults[f"this application does not serve {service}: add it to services= of amends.embedded"] = None
+            elif step.participant and step.participant not in serving and service in own_services:
+                faults[
+                    f"participant {step.participant} is not in this application: remove participant= from the "
+                    f'step, or pass name="{step.participant}" to amends.embedded'
+                ] = None
+    return list(faults)

@@ -17,7 +17,6 @@ from amends_coordinator.auth.policy import VIEW
 from amends_coordinator.definitions.errors import DescriptorError, Violation, listing
 from amends_coordinator.definitions.protobuf.descriptors import readable_files
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries
 from amends_coordinator.definitions.versions.client_problems import DeclaredSaga
 from amends_coordinator.definitions.versions.code import Code, describe_code
 from amends_coordinator.engine.registry.announcements import Announcement, load_services
@@ -141,9 +140,7 @@ class RegistryService:
         if request.name:
             checks.text("name", request.name, NAME, example="payments")
         services = checks.services("services", tuple(request.services))
-        checks.size("descriptors", request.descriptors.ByteSize(), limit_bytes=self._payload_limit_bytes)
-        if has_too_many_entries(request.descriptors):
-            checks.fault("descriptors", TOO_MANY_ENTRIES)
+        checks.descriptors("descriptors", request.descriptors, limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         try:
             load_services(request.descriptors, services)
@@ -153,9 +150,7 @@ class RegistryService:
 
     def _declared_sagas(self, request: pb.ListIncompatibilitiesRequest) -> dict[str, DeclaredSaga]:
         checks, files = Checks(), request.output_descriptors
-        checks.size("output_descriptors", files.ByteSize(), limit_bytes=self._payload_limit_bytes)
-        if has_too_many_entries(files):
-            checks.fault("output_descriptors", TOO_MANY_ENTRIES)
+        checks.descriptors("output_descriptors", files, limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         schema = Schema(readable_files(files))
         return {
@@ -201,9 +196,7 @@ class RegistryService:
             granted=None if principal is None else partial(principal.is_granted, "serves"),
         )
         if descriptors is not None:
-            checks.size("descriptors", descriptors.ByteSize(), limit_bytes=self._payload_limit_bytes)
-            if has_too_many_entries(descriptors):
-                checks.fault("descriptors", TOO_MANY_ENTRIES)
+            checks.descriptors("descriptors", descriptors, limit_bytes=self._payload_limit_bytes)
         checks.size("payload_classes", request.payload_classes.ByteSize(), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         return announcement

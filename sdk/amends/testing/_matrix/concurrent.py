@@ -150,11 +150,12 @@ class ConcurrentSagas:
             self._runner(number, replace(case, troubles=plan.rollbacks.get(number, tuple)), seed)
             for number in range(len(self._members))
         ]
-        together, findings = _Together(runners, scheduler), list[str]()
+        together, findings, warnings = _Together(runners, scheduler), list[str](), list[str]()
 
         async def main() -> None:
             async with open_world(self._world, together) as (world, rehearsal):
                 findings.extend(await together.run(self._environment(rehearsal), world))
+            warnings.extend(rehearsal.warnings)
 
         try:
             run(main, seed=seed)
@@ -167,6 +168,7 @@ class ConcurrentSagas:
             end="; ".join(f"{saga_id} {result.end}" for saga_id, result in results),
             findings=(*(f"{saga_id}: {each}" for saga_id, result in results for each in result.findings), *findings),
             met=all(result.met for _, result in results),
+            warnings=tuple(warnings),
         )
 
     def _runner(self, number: int, case: FaultCase, seed: int) -> CaseRunner:

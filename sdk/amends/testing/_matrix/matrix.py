@@ -327,7 +327,9 @@ class FaultMatrix(Generic[In, Out]):
                 results.append(self.run(each, seed=seed))
                 if not results[-1].consistent:
                     return results[-1]
-        return replace(results[0], case=case)
+        return replace(
+            results[0], case=case, warnings=tuple(sorted({text for each in results for text in each.warnings}))
+        )
 
     def _explore(self) -> bool:
         """Find the cases of every scenario. Return whether the matrix's own input passes without a fault."""
@@ -536,13 +538,15 @@ class _VirtualEnvironment:
 
 def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result:
     """Run a case on a new event loop. The same seed gives the same run."""
+    warnings: list[str] = []
 
     async def main() -> None:
         async with open_world(make_world, runner.script) as (world, rehearsal):
             await runner.run(_VirtualEnvironment(rehearsal), world)
+        warnings.extend(rehearsal.warnings)
 
     try:
         run(main, seed=seed)
     except StuckError as stuck:
         runner.add_finding(f"L1: {stuck}")
-    return runner.result()
+    return replace(runner.result(), warnings=tuple(warnings))

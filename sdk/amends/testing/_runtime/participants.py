@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from amends._connection.green_threads import refuse_green_threads
+from amends.errors import AmendsError
+from amends.participant._arguments import check_name
 from amends.participant._dispatch.aio_server import ServedCalls
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
 from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.services import descriptors_of, read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
+from amends.participant.server import add_service, check_interceptors, require_services
 from amends.testing._runtime.daemon_pool import DaemonPool
 from amends.testing._runtime.in_process import InProcessServer
 from amends.testing._runtime.scheduler import is_on_second_replica
 from amends_coordinator.rehearsal import RehearsedParticipant
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     import grpc
 
@@ -49,13 +54,30 @@ class Participant:
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
         second_replica: Sequence[object] | None = None,
     ) -> None:
-        self.name = name
-        self._services = _services_of(servicers)
+        self.name, self._interceptors = name, interceptors
+        self._given = [(servicer, service) for servicer in servicers for service in read_servicer(servicer)]
+        self._services = [service for _, service in self._given]
         self._threads = HandlerThreads(THREADS, pool_class=DaemonPool)
         self._process = self._begin_process(self._services)
         self._second = None if second_replica is None else self._begin_process(_services_of(second_replica))
         chain = (ErrorMaskingInterceptor(name), *interceptors) if interceptors else ()
         self._server = InProcessServer(name, self._serve, begin=begin, interceptors=chain)
+
+    def refusals(self) -> Iterator[str]:
+        """Yield the errors that a `ParticipantServer` would raise, and so embedded mode too."""
+        added: dict[str, ServedService] = {}
+        checks: list[Callable[[], None]] = [
+            refuse_green_threads,
+            partial(check_name, self.name),
+            partial(check_interceptors, self._interceptors),
+            partial(require_services, self.name, self._given),
+            *(partial(add_service, added, *each) for each in self._given),
+        ]
+        for check in checks:
+            try:
+                check()
+            except AmendsError as error:
+                yield f"ParticipantServer and embedded mode would refuse participant {self.name!r}: {error}"
 
     def described(self) -> RehearsedParticipant:
         """Describe the participant to a coordinator."""

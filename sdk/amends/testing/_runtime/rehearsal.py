@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -48,6 +49,7 @@ from amends_coordinator.rehearsal import (
     RehearsedClock,
     RehearsedCoordinator,
     RehearsedIds,
+    refused_settings,
     sleeps_ending_before,
 )
 
@@ -84,6 +86,7 @@ SETTINGS: Mapping[str, float] = {
 }
 """Overrides that make idle virtual time cheap. A wait of more than a few seconds may end up to one sweep late."""
 
+_log = logging.getLogger("amends.testing")
 _MICROSECOND = timedelta(microseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _BEGIN_INSTANT = Instant((BEGIN - _EPOCH) // _MICROSECOND)
@@ -155,6 +158,13 @@ class Rehearsal:
             )
             for name, servicers in participants.items()
         }
+        self.warnings: list[str] = []
+        """Where this run differs from production. Each is logged once to `amends.testing`."""
+        for participant in self._participants.values():
+            for text in participant.refusals():
+                self._warn(text)
+        for text in refused_settings(settings) if settings else ():
+            self._warn(f"embedded mode would refuse these settings: {text}")
         self._restarted = restarted
         self._store = MemoryStore()
         self._journal = Journal()
@@ -168,7 +178,7 @@ class Rehearsal:
         self._api_server = InProcessServer("coordinator", self._serve, begin=_no_wait)
         self.channel: grpc.aio.Channel = CoordinatorChannel(self._api_server)
         """A channel to the coordinator, for stubs of its public services."""
-        self.client: SagaClient = RehearsedClient(self.channel, new_saga_id=self._ids.saga_id)
+        self.client: SagaClient = RehearsedClient(self.channel, new_saga_id=self._ids.saga_id, warn=self._warn)
         """A client of the coordinator. It retries while a killed coordinator is being replaced."""
 
     async def __aenter__(self) -> Self:
@@ -180,11 +190,17 @@ class Rehearsal:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._close()
-        for saga_id, step in sleeps_ending_before(self._store, _BEGIN_INSTANT):
-            logging.getLogger("amends.testing").warning(_SKIPPED_SLEEP, step, saga_id)
+        for name, saga_id, step in sleeps_ending_before(self._store, _BEGIN_INSTANT):
+            self._warn(_SKIPPED_SLEEP % (step, name), logged=_SKIPPED_SLEEP % (step, saga_id))
         failures = [str(entry.what) for entry in self.journal if isinstance(entry.what, CoordinatorFailed)]
         if failures and error is None:
             raise CoordinatorFailedError("\n".join((*failures, self.timeline())))
+
+    def _warn(self, text: str, *, logged: str = "") -> None:
+        """A matrix merges the equal warnings of its cases, so only the `logged` text may have a saga's id."""
+        if text not in self.warnings:
+            self.warnings.append(text)
+            _log.warning(logged or text)
 
     async def _close(self) -> None:
         await self.client.close()
@@ -334,6 +350,7 @@ class Rehearsal:
             hooks=hooks,
             ledger_name=LEDGER_NAME,
             settings=self._settings,
+            warn=self._warn,
         )
         await coordinator.start()
         self.note(CoordinatorStarted(node))
@@ -452,10 +469,18 @@ UNAVAILABLE_TIMEOUT = timedelta(hours=1)
 class RehearsedClient(SagaClient):
     """A `SagaClient` with an in-process channel and seeded saga IDs."""
 
-    def __init__(self, channel: grpc.aio.Channel, *, new_saga_id: Callable[[], str]) -> None:
+    def __init__(
+        self, channel: grpc.aio.Channel, *, new_saga_id: Callable[[], str], warn: Callable[[str], None] = _log.warning
+    ) -> None:
         super().__init__(TARGET, unavailable_timeout=UNAVAILABLE_TIMEOUT)
         self._timeouts = replace(self._timeouts, long_poll_s=MAX_WAIT_S)
         self._in_process_channel, self._new_saga_id = channel, new_saga_id
+        self._warn, self._thread = warn, threading.current_thread()
+
+    def _connection(self) -> Transport:
+        if threading.current_thread() is not self._thread:
+            self._warn("embedded mode would refuse its client in another thread: use a SyncSagaClient there")
+        return super()._connection()
 
     async def __aenter__(self) -> SagaClient:
         self._transport = Transport(TARGET, self._timeouts, channel=self._in_process_channel, batching=True)

@@ -122,6 +122,23 @@ def test_summary_has_unfired_faults_and_calls_that_no_case_runs(tmp_path: Path) 
     assert "no case of test_sale runs: wrap/action, wrap/compensation" in output
 
 
+SKIPS_A_SLEEP = """
+import pytest
+from tests.sdk.testing.test_warnings import ALONE
+
+
+@pytest.mark.fault_matrix(ALONE)
+def test_visit(fault_case):
+    fault_case.run()
+"""
+
+
+def test_summary_has_each_warning_once(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, "-k", "no-fault or greet/action/reply-lost", tests=SKIPS_A_SLEEP)
+    assert "2 passed" in output, output
+    assert output.count("warning: step 'rest' of saga 'visit' did not sleep") == 1, output
+
+
 def test_multiple_matrices_and_zero_stride_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "test_stride.py").write_text(TESTS + EVERY_NONE)
     output = run_pytest(tmp_path, "--collect-only", tests=TESTS + SEVERAL)
