@@ -69,18 +69,24 @@ def _draw_events(dice, commands):
         events[dice.randrange(begin)] = "back_up"
     if span:
         events[begin], events[end] = span, "up" if span == "down" else "release"
-    for _ in range(dice.choice((0, 1, 1, 2))):
+    for _ in range(dice.choice((0, 1, 1, 1, 2))):
         free = [number for number, event in enumerate(events) if not event]
-        events[dice.choice(free[:3])] = dice.choice(commands)
+        events[dice.choice(free[:2])] = dice.choice(commands)
     return tuple(events)
 
 
 def _draw_sagas(dice):
+    """Most children sleep or wait, because others end before the first event."""
     while True:
         whole, owner = _draw_whole(dice), dice.choice(("parent", "child", "child", "nobody", "nobody"))
         whole = replace(whole, timeout_s=LONG_S if owner == "nobody" else _draw_timeout_s(dice, whole.steps))
-        if nested := _nest(dice, whole, owner, dice.choice((1, 1, 2))):
+        nested = _nest(dice, whole, owner, dice.choice((1, 1, 2)))
+        if nested and (_count_timers(nested) < _count_timers(whole) or dice.chance(0.25)):
             return whole, nested
+
+
+def _count_timers(saga):
+    return sum(step.form in TIMERS for step in saga.steps)
 
 
 def _draw_whole(dice):
@@ -134,7 +140,7 @@ def _draw_step(dice, name, form):
 
 
 def _draw_timer(dice, name, form):
-    rounds = dice.choice((1, 2, 2, 3, 6))
+    rounds = dice.choice((1, 2, 3, 3, 6))
     if form == "sleep":
         return Step(name, form, wait_s=rounds * ROUND_S + TIMER_LAG_S)
     signal_s = dice.maybe(0.75, (0, 0, 2 * ROUND_S, 5 * ROUND_S), None)
