@@ -1,16 +1,21 @@
-"""Finds and validates the methods of `SagaDefinition.built_by`, by their signal's step, or "" for the input."""
+"""Finds the services that can build a definition's payloads, and validates the methods of `SagaDefinition.built_by`.
+
+Those methods are listed by their signal's step, or "" for the input.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from amends._shared.builders import builder_rpc
-from amends._shared.payloads.rules import payload_form
+from amends._shared.payloads.rules import is_derived, payload_form
 from amends._shared.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.errors import DescriptorError
 
 if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor, FileDescriptor
+
     from amends_coordinator.definitions.errors import ViolationList
     from amends_coordinator.definitions.protobuf.schema import Schema
 
@@ -39,6 +44,26 @@ def check_builders(definition: pb.SagaDefinition, schema: Schema, violations: Vi
             continue
         if {found.input_type.full_name, found.output_type.full_name} != {name}:
             violations.add("built_by", f"{method} must take and return {name}; rename one of the two classes")
+
+
+def function_services(definition: pb.SagaDefinition, schema: Schema) -> dict[tuple[str, str], FileDescriptor]:
+    """Return the file of each function service that a definition calls, by its name and its participant, if named.
+
+    A participant that the input selects is left out, because a validator may change the selection.
+    """
+    steps = (*definition.steps, *definition.on_compensated, definition.on_dead_letter)
+    methods = [(each, "") for each in builders_of(definition, schema).values()]
+    for step in (each for each in steps if not each.participant_input):
+        methods += ((call.method, step.participant) for call in (step.action, step.compensation, step.lookup))
+    services = [(schema.service(method.partition("/")[0]), name) for method, name in methods if method]
+    return {
+        (each.full_name, name): each.file for each, name in services if is_derived(each.full_name, each.file.name, ())
+    }
+
+
+def imports_module_of(file: FileDescriptor, kind: Descriptor) -> bool:
+    """Whether a service uses a class from the module of `kind`. Its process then has every class of that module."""
+    return any(each.package == kind.file.package or imports_module_of(each, kind) for each in file.dependencies)
 
 
 def _payload_types(definition: pb.SagaDefinition) -> dict[str, str]:

@@ -32,11 +32,11 @@ from amends_coordinator.definitions.bindings.builders import (
     StepMessages,
 )
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
-from amends_coordinator.definitions.bindings.entry import check_absences, entry_checks
+from amends_coordinator.definitions.bindings.entry import entry_checks, require_builder
 from amends_coordinator.definitions.bindings.flow import FlowReaders, check_single_answer
 from amends_coordinator.definitions.bindings.response_reads import response_reads
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
-from amends_coordinator.definitions.builders import builders_of
+from amends_coordinator.definitions.builders import builders_of, function_services
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Path, Sender, complete
 from amends_coordinator.definitions.payloads.repeats import is_repeat, with_removed_fields
@@ -111,6 +111,7 @@ class CompiledDefinition:
         self._has_python_input = class_rules(scope.input) is not None
         self._entry_checks = entry_checks(definition, schema)
         self.payload_builders = builders_of(definition, schema)
+        self.function_services = function_services(definition, schema)
         self._requests = dict(_requests(definition, self.plan, self._types))
         self._builders = {key: Builder(request, place, scope) for key, (request, place) in self._requests.items()}
         self._output = _output_builder(definition, schema, scope)
@@ -148,6 +149,13 @@ class CompiledDefinition:
     def request_template(self, step: StepName, direction: Direction) -> pb.MessageTemplate:
         """Return how a call's request is built. The caller must not change it."""
         return self._requests[step, direction][0]
+
+    def requests_read_by(self, step: StepName, direction: Direction) -> set[StepName]:
+        """Return the steps, or the item itself, whose requests a call reads, if those have Python classes."""
+        own = declared_name(step)
+        bindings = self._requests[own, direction][0].bindings if (own, direction) in self._requests else ()
+        names = {StepName(each.step_request.step) for each in bindings if each.HasField("step_request")}
+        return {step if name == own else name for name in names if payload_form(self._types[name, ACTION].request)}
 
     def request_parser(self, step: StepName, direction: Direction) -> tuple[Descriptor, Callable[[bytes], Message]]:
         """Return the type of a call's request, and its parser."""
@@ -196,8 +204,8 @@ class CompiledDefinition:
     ) -> bytes:
         """Complete and reserialize an input. Raises `PayloadError` if it is invalid.
 
-        Unless the input `is_new`, it only has to be compared with a stored one. An `unbuilt` one goes to its builder,
-        whose result gets the remaining checks.
+        Unless the input `is_new`, it only has to be compared with a stored one. `UnbuiltPayloadError` sends
+        it to a builder, whose result gets the remaining checks. An `unbuilt` input always goes there.
         """
         if not has_type(self._scope.input, type_name, value, may_be_renamed=not is_new):
             raise PayloadError(
@@ -208,10 +216,10 @@ class CompiledDefinition:
             if self._has_python_input:
                 gaps = complete(parsed, "input", sender=sender, constrained=not self.plan.built_by)
                 if unbuilt:
-                    check_absences(gaps)
-                elif is_new:
+                    require_builder(parsed, gaps, "input")
+                if is_new:
                     self._entry_checks[""].check(parsed, gaps, "input")
-            if is_new and not unbuilt:
+            if is_new:
                 self._scope.flow.check_item_counts(parsed)
             return parsed.SerializeToString(deterministic=True)
         except DecodeError as error:
@@ -285,10 +293,9 @@ class CompiledDefinition:
         if stored is not None and is_repeat(wanted, stored, canonical):
             return stored
         if unbuilt:
-            check_absences(gaps)
-        else:
-            self._check_answers(StepName(step), parsed, "payload")
-            self._entry_checks[step].check(parsed, gaps, "payload")
+            require_builder(parsed, gaps, "payload")
+        self._check_answers(StepName(step), parsed, "payload")
+        self._entry_checks[step].check(parsed, gaps, "payload")
         return canonical
 
     def canonical_response(self, step: StepName, value: bytes) -> bytes:

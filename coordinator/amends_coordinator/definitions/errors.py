@@ -82,6 +82,14 @@ class PayloadError(DefinitionError):
         self.path = path
 
 
+class UnbuiltPayloadError(PayloadError):
+    """The constructor of a payload's class must run first. Have a service build the completed `payload`."""
+
+    def __init__(self, message: str, *, path: str, payload: bytes) -> None:
+        super().__init__(message, path=path)
+        self.payload = payload
+
+
 @dataclass(frozen=True, slots=True)
 class Violation:
     """A problem with one field, at a path such as "steps[1].action.method"."""

@@ -1,94 +1,145 @@
-"""Has a definition's service build a JSON input or signal, before the payload is stored.
+"""Has a service build a payload whose constructor has not run, such as a JSON input or signal, before it is stored.
 
 The service runs the constructor of the payload's class and has no side effects, so the call needs no intent. Only the
 built payload reaches the ledger. Bindings, conditions and compensations therefore read it like one from Python, and
 the sender of an invalid payload gets the error.
+
+A definition may name that service in `built_by`. Otherwise its function services are asked in turn. That changes
+neither its version nor its grants, and a running saga can use a class that a service has only gained since.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from typing import TYPE_CHECKING
 
+from google.protobuf.any_pb2 import Any
 from msgspec.structs import replace
 
+from amends._shared.builders import ANY_BUILDER_RPC, UNKNOWN_CLASS, builder_rpc
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome, StepKind
+from amends_coordinator.definitions.builders import imports_module_of
 from amends_coordinator.definitions.errors import PayloadError, listing
 from amends_coordinator.definitions.payloads.repeats import with_sent_digest
 from amends_coordinator.definitions.payloads.wire import request_to_send
 from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US
 from amends_coordinator.definitions.validation.step_calls import annotation_of
+from amends_coordinator.definitions.validation.templates import TYPE_URL_PREFIX
 from amends_coordinator.engine.execution.lines import Ticket
 from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
 from amends_coordinator.ports.engine import BuilderUnavailableError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
-from amends_coordinator.ports.participants import CallRequest, Line
+from amends_coordinator.ports.participants import CallRequest, Line, service_of
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from google.protobuf.descriptor import Descriptor
+
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.ports.engine import BuildRequest
 
+_REJECTED = Outcome.REJECTED, Outcome.REJECTED_SEALED
+
 
 async def build_payload(
-    context: DriverContext, definition: CompiledDefinition, request: BuildRequest, call_id: SagaId
-) -> bytes:
-    """See `SagaRunner.build`. `call_id` makes the key unique, because a corrected payload has the same saga id."""
-    method = definition.schema.method(name := definition.payload_builders[request.step])
-    kind, annotation = method.input_type, annotation_of(method)
-    timeout_us = (annotation.timeout.ToMicroseconds() if annotation else 0) or CALL_TIMEOUT_US
+    context: DriverContext, family: Sequence[CompiledDefinition], request: BuildRequest, call_id: SagaId
+) -> bytes | None:
+    """See `SagaRunner.build`. `family` has the payload's definition, then the others whose services may build it.
+
+    `call_id` makes the key unique, because a corrected payload has the same saga id.
+    """
+    definition = family[0]
+    kind = definition.schema.message(request.type_name)
     step, now = StepName(request.step or "input"), context.clock.now()
-    payload, marks = request_to_send(request.payload, kind)
     call = CallRequest(
         saga_id=SagaId(request.saga_id or call_id),
         step=step,
         direction=ACTION,
         kind=StepKind.READ_ONLY,
-        method=name,
+        method=f"{definition.plan.built_by}/{builder_rpc(kind.full_name)}",
         participant="",
         key=idempotency_key(call_id, step, ACTION),
         attempt=1,
-        request=payload,
-        timeout_us=timeout_us,
-        deadline_time=Instant(now + timeout_us),
+        request=request.payload,
+        timeout_us=CALL_TIMEOUT_US,
+        deadline_time=Instant(now + CALL_TIMEOUT_US),
         step_time=now,
         action_key=None,
         action_participant=None,
         traceparent=request.traceparent,
         tracestate="",
         parses=definition.parser_of(kind.full_name),
-        metadata=request.metadata + marks,
+        metadata=request.metadata,
     )
-    answer = await _send(context, definition, call, request.payload)
+    if call.method in definition.payload_builders.values():
+        answer = await _call_declared(context, definition, call)
+    elif (found := await _ask_services(context, family, kind, call)) is not None:
+        answer = found
+    else:
+        return None
     if answer.outcome is Outcome.SUCCEEDED and answer.response is not None:
         return with_sent_digest(kind, answer.response, request.payload)
-    if answer.outcome in (Outcome.REJECTED, Outcome.REJECTED_SEALED):
+    if answer.outcome in _REJECTED:
         raise PayloadError(answer.message, path="payload" if request.step else "input")
-    problem = f"{definition.plan.built_by} did not build the {kind.name}: {answer.message}"
-    if answer.status_code == "UNIMPLEMENTED" or (answer.reason.startswith(CODE_MISMATCH) and name in answer.message):
+    problem = f"{definition.plan.built_by or 'a service of the saga'} did not build the {kind.name}: {answer.message}"
+    is_missing = answer.reason.startswith(CODE_MISMATCH) and call.method in answer.message
+    if answer.status_code == "UNIMPLEMENTED" or is_missing:
         problem += f". A process that does not import the saga must call builds({kind.name}) on the service"
     raise BuilderUnavailableError(problem)
 
 
-async def _send(
-    context: DriverContext, definition: CompiledDefinition, call: CallRequest, stored: bytes
-) -> AttemptResult:
-    """Send the call to the service's only participant, at an instance whose class has the payload's fields."""
-    names = context.directory.serving(definition.plan.built_by)
+async def _call_declared(context: DriverContext, definition: CompiledDefinition, call: CallRequest) -> AttemptResult:
+    """Call the method of `built_by`, at an instance whose class has the payload's fields."""
+    method, stored = definition.schema.method(call.method), call.request
+    annotation = annotation_of(method)
+    timeout_us = (annotation.timeout.ToMicroseconds() if annotation else 0) or call.timeout_us
+    payload, marks = request_to_send(stored, method.input_type)
+    call = replace(call, request=payload, metadata=call.metadata + marks, timeout_us=timeout_us)
+    call, refusal = _addressed(context, call)
+    if refusal is None and context.router is not None:
+        # Like a lookup, and unlike an action, a builder may compute the default of an omitted field.
+        call, refusal = context.router.route(replace(call, direction=Direction.LOOKUP), stored, definition)
+    return refusal or await _call_in_turn(context, replace(call, direction=ACTION))
+
+
+async def _ask_services(
+    context: DriverContext, family: Sequence[CompiledDefinition], kind: Descriptor, call: CallRequest
+) -> AttemptResult | None:
+    """Return the answer of the first function service that has the class, or else of one that could not be asked."""
+    files = {key: file for each in family for key, file in each.function_services.items()}
+    packed = Any(type_url=TYPE_URL_PREFIX + kind.full_name, value=call.request).SerializeToString()
+    call, failure = replace(call, request=packed, parses=family[0].parser_of(Any.DESCRIPTOR.full_name)), None
+    for service, participant in sorted(files, key=lambda key: not imports_module_of(files[key], kind)):
+        sent, refusal = _addressed(
+            context, replace(call, method=f"{service}/{ANY_BUILDER_RPC}", participant=participant)
+        )
+        answer = refusal or await _call_in_turn(context, sent)
+        if answer.outcome is Outcome.SUCCEEDED:
+            return dataclasses.replace(answer, response=Any.FromString(answer.response or b"").value)
+        if answer.reason == UNKNOWN_CLASS or answer.status_code == "UNIMPLEMENTED":
+            continue
+        if answer.outcome in _REJECTED:
+            return answer
+        failure = failure or answer
+    return failure
+
+
+def _addressed(context: DriverContext, call: CallRequest) -> tuple[CallRequest, AttemptResult | None]:
+    """Return the call with its service's only participant, unless it names one, and its result if it is not sent."""
+    names = [call.participant] if call.participant else context.directory.serving(service_of(call.method))
     if len(names) > 1:
-        return AttemptResult(outcome=Outcome.NOT_SENT, message=f"one participant must serve it, not {listing(names)}")
+        problem = f"one participant must serve it, not {listing(names)}"
+        return call, AttemptResult(outcome=Outcome.NOT_SENT, message=problem)
     call = replace(call, participant=next(iter(names), ""))
     if hold := context.holds.covering("", call.participant):
-        return AttemptResult(outcome=Outcome.NOT_SENT, message=f"{hold.key.queue.name}: {hold.reason}")
-    if context.router is not None:
-        # Like a lookup, and unlike an action, a builder may compute the default of an omitted field.
-        call, mismatch = context.router.route(replace(call, direction=Direction.LOOKUP), stored, definition)
-        if mismatch is not None:
-            return mismatch
-    return await _call_in_turn(context, replace(call, direction=ACTION))
+        return call, AttemptResult(outcome=Outcome.NOT_SENT, message=f"{hold.key.queue.name}: {hold.reason}")
+    return call, None
 
 
 async def _call_in_turn(context: DriverContext, call: CallRequest) -> AttemptResult:

@@ -1,6 +1,7 @@
 """Does what one saga asks of another: starts and aborts children, reports to parents, and starts dead letter handlers.
 
 All of it is idempotent, and `core.children` keeps the asking saga due until it is done. So nothing here is retried.
+A payload that passes between sagas or steps may need its constructor first, so this module also has those built.
 """
 
 from __future__ import annotations
@@ -8,25 +9,29 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 from msgspec.structs import replace
 
+from amends._shared.payloads.marks import ACCEPTED_LIMIT_BYTES
+from amends.v1.payload_marks_pb2 import MarkedPayload
 from amends_coordinator.core import children, guards
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.commands import ChildReport, CommandRefusedError
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.links import Links, Parent, derived_id
-from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.model.states import ACTION, Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
 from amends_coordinator.definitions.catalog import DEFAULT_CAPACITY
-from amends_coordinator.definitions.errors import PayloadError
-from amends_coordinator.definitions.payloads.completion import Sender
+from amends_coordinator.definitions.errors import PayloadError, UnbuiltPayloadError
+from amends_coordinator.definitions.payloads.completion import Sender, may_change
 from amends_coordinator.definitions.payloads.notice import notice_of
+from amends_coordinator.definitions.payloads.repeats import sent_digest
 from amends_coordinator.engine.commands import parent_actor
 from amends_coordinator.ports.engine import (
     BuilderUnavailableError,
@@ -39,10 +44,11 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 from amends_coordinator.ports.ledger.defaults import Registrant
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
+    from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
     from amends_coordinator.core.model.plan import ChildPlan, StoredDefinition
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.definitions.catalog import Catalog
+    from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.commands import CommandRunner
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.engine import SagaRunner
@@ -93,7 +99,7 @@ class Relatives:
             request = self._request(parent, link, call.child_id, plan.definition, call.request, span_id=span_id)
             request = replace(
                 request,
-                input=await self._complete_input(request, plan),
+                input=await self._complete_input(parent, request, plan),
                 handler=children.handler_of(parent),
                 ancestors=(*parent.ancestors, parent.plan.name),
             )
@@ -111,19 +117,61 @@ class Relatives:
                 stored = await self._commands.abort(call.child_id, aborter) or stored
             except CommandRefusedError:
                 stored = await self._context.ledger.load_outline(call.child_id) or stored
-        return children.result_of(stored.saga)
+        try:
+            return await self._result_of(stored.saga)
+        except BuilderUnavailableError as error:  # The child has committed, so the call must not count as unsent.
+            return AttemptResult(outcome=Outcome.UNKNOWN, message=clean_text(str(error)))
 
-    async def _complete_input(self, request: StartRequest, plan: ChildPlan) -> bytes:
+    async def _complete_input(self, parent: Saga, request: StartRequest, plan: ChildPlan) -> bytes:
         """Check a request as `StartSaga` does. A message that bindings have built is like one sent as JSON."""
         compiled = self._catalog.compiled(request.definition)
         unbuilt = "" in compiled.payload_builders and not plan.forwards_input
-        value = compiled.canonical_input(compiled.input_type, request.input, sender=Sender.PYTHON, unbuilt=unbuilt)
-        if not unbuilt:
-            return value
-        sent = BuildRequest(
-            saga_id=request.saga_id or "", payload=value, metadata=request.metadata, traceparent=request.traceparent
-        )
-        return compiled.canonical_input(compiled.input_type, await self._runner.build(request.definition, sent))
+        try:
+            return compiled.canonical_input(compiled.input_type, request.input, sender=Sender.PYTHON, unbuilt=unbuilt)
+        except UnbuiltPayloadError as error:
+            sent = BuildRequest(
+                saga_id=request.saga_id or "",
+                type_name=compiled.input_type,
+                payload=error.payload,
+                parent=await self._context.ledger.get_definition(parent.plan.name, parent.plan.version),
+                metadata=request.metadata,
+                traceparent=request.traceparent,
+            )
+            if (built := await self._runner.build(request.definition, sent)) is None:
+                raise
+        return compiled.canonical_input(compiled.input_type, built)
+
+    async def _result_of(self, child: Saga) -> AttemptResult:
+        """Describe a child as a function step would answer: with a built response, and its request if that changed."""
+        result = children.result_of(child)
+        if result.response is None or (compiled := await self._compiled(child)) is None:
+            return result
+        response, schema = result.response, compiled.schema
+        if compiled.output_type and may_change(kind := schema.message(compiled.output_type), response):
+            with suppress(PayloadError):  # The child has committed. Whoever reads its whole output gets the error.
+                response = await self._build(child, "output", kind.full_name, response) or response
+        if len(child.input) <= ACCEPTED_LIMIT_BYTES and sent_digest(schema.message(compiled.input_type), child.input):
+            response += MarkedPayload(accepted_request=child.input).SerializeToString()
+        return dataclasses.replace(result, response=response)
+
+    async def build_request(self, saga: Saga, step: StepName) -> bytes | None:
+        with suppress(*_TEMPORARY, BuilderUnavailableError, PayloadError):
+            if (action := saga.intent(step, ACTION)) and action.request and (compiled := await self._compiled(saga)):
+                build = partial(self._build, saga, step, compiled.request_type(step, ACTION), action.request)
+                # A constructor that makes an id or reads the clock cannot tell what the action got.
+                return built if (built := await build()) == await build() else None
+        return None
+
+    async def _build(self, saga: Saga, step: str, type_name: str, payload: bytes) -> bytes | None:
+        definition = await self._context.ledger.get_definition(saga.plan.name, saga.plan.version)
+        sent = BuildRequest(saga_id=saga.id, step=step, type_name=type_name, payload=payload, metadata=saga.metadata)
+        return None if definition is None else await self._runner.build(definition, sent)
+
+    async def _compiled(self, saga: Saga) -> CompiledDefinition | None:
+        if found := self._catalog.find(saga.plan.name, saga.plan.version):
+            return found
+        stored = await self._context.ledger.get_definition(saga.plan.name, saga.plan.version)
+        return None if stored is None else self._catalog.compiled(stored)
 
     def _check_participants(self, request: StartRequest) -> None:
         """Refuse an input that selects another team's participant. No caller's grants are known here to allow one."""
@@ -136,14 +184,14 @@ class Relatives:
 
     async def deliver(self, saga: Saga) -> Links | None:
         view, links = SagaView(saga), saga.links or Links()
-        with suppress(*_TEMPORARY):
+        with suppress(*_TEMPORARY, BuilderUnavailableError):
             if children.owes_notice(view) and (handler := await self._handler_of(saga)) is not None:
                 for letter in tuple(saga.dead_letters)[links.notified :]:
                     label = f"dead-letter-{links.notified + 1}"
                     await self._start_handler(saga, handler, label, notice_of(saga, letter))
                     links = replace(links, notified=links.notified + 1)
             if links.parent is not None and children.owes_report(view):
-                report = ChildReport(links.parent.step, links.parent.direction, children.result_of(saga))
+                report = ChildReport(links.parent.step, links.parent.direction, await self._result_of(saga))
                 await self._report(links.parent.saga_id, report)
                 links = replace(links, reported=children.status(view))
         return None if links == saga.links else links

@@ -87,17 +87,22 @@ class StartRequest(Struct, frozen=True, kw_only=True):
 
 
 class BuildRequest(Struct, frozen=True, kw_only=True):
-    """A completed input that its definition's service must build or, with a `step`, that step's signal."""
+    """A completed payload that a service must build: an input or, with a `step`, one of that step's payloads.
+
+    The services of a child's `parent` may build it too.
+    """
 
     saga_id: str
     step: str = ""
+    type_name: str
     payload: bytes
+    parent: StoredDefinition | None = None
     metadata: Metadata = ()
     traceparent: str = ""
 
 
 class OtherSagas(Protocol):
-    """What a driver asks of its saga's children, parent and dead letter handler. Both methods are safe to repeat."""
+    """What a driver asks of its saga's children, parent, dead letter handler and builders. All is safe to repeat."""
 
     async def call(self, parent: Saga, call: Intent) -> AttemptResult:
         """Make sure that a call's child exists, abort it if the parent rolls back, and describe it."""
@@ -105,6 +110,10 @@ class OtherSagas(Protocol):
 
     async def deliver(self, saga: Saga) -> Links | None:
         """Deliver what a saga owes. Return its new links, or None if nothing could be delivered."""
+        ...
+
+    async def build_request(self, saga: Saga, step: StepName) -> bytes | None:
+        """Return an action's request as its validators leave it, or None if no service can say that now."""
         ...
 
 
@@ -173,12 +182,12 @@ class SagaRunner(Protocol):
         """
         ...
 
-    async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes:
-        """Call the builder of a payload once, and return the built payload. Writes nothing, so it is safe to repeat.
+    async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes | None:
+        """Return the built payload, or None if no service has its class. Writes nothing, so it is safe to repeat.
 
         Raises:
             PayloadError: The payload's class refuses it.
-            BuilderUnavailableError: The service gave no result.
+            BuilderUnavailableError: A service that may have the class gave no result.
         """
         ...
 

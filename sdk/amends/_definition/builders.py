@@ -1,12 +1,14 @@
-"""The SDK's part of `Saga(built_by=)`: a service gets one builder per input or signal class.
+"""The SDK's part of building payloads. With `Saga(built_by=)`, a service gets one builder per input or signal class.
 
 A builder is a function step that returns its request, so decoding the request runs the class's constructor. The
-coordinator calls it before it stores a JSON payload.
+coordinator calls it before it stores a JSON payload. Without `built_by`, it asks the saga's services for a class.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
+from contextlib import suppress
 from copy import deepcopy
 from functools import cache, partial
 from types import FunctionType, MethodType
@@ -14,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from amends._definition.payloads import codec_of
 from amends._definition.payloads.codec import Codec
+from amends._definition.payloads.derive import known_codecs
 from amends._shared.builders import builder_rpc
 from amends.errors import DefinitionError
 
@@ -42,12 +45,30 @@ def built_class(function: object) -> type | None:
     return getattr(function, "builds_payload", None)
 
 
+def codec_named(message_name: str) -> Codec | None:
+    """Return the codec of a class that this process uses as a payload, or that is in the same module as one.
+
+    The caller chooses the name, so nothing is imported. An unused class of pydantic-settings is never returned.
+    """
+    known = known_codecs()
+    for codec in reversed(known):
+        if codec.message.DESCRIPTOR.full_name == message_name:
+            return codec
+    for module in {each.kind.cls.__module__ for each in known}:
+        found = getattr(sys.modules.get(module), message_name.rpartition(".")[2], None)
+        if getattr(found, "__module__", "") == module and not hasattr(found, "settings_customise_sources"):
+            with suppress(DefinitionError):
+                if (other := codec_of(found)) and other.message.DESCRIPTOR.full_name == message_name:
+                    return other
+    return None
+
+
 @cache
 def warn_of_skipped_code(saga: str, payload_class: type) -> None:
     """Warn once of the code in an input or signal class that JSON would bypass."""
     if (codec := codec_of(payload_class)) and (found := dict.fromkeys(_skipped_code(codec))):
         log.warning(
-            "saga %r: JSON for %s may skip %s, and then be refused or keep a wrong value."
+            "saga %r: JSON for %s may skip %s, and then keep a wrong value."
             " Declare Saga(..., built_by=service) to have that service run the class's constructor",
             saga,
             payload_class.__name__,

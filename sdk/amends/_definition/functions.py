@@ -307,7 +307,7 @@ class Service:
         return step
 
     def builds(self, *classes: type) -> None:
-        """Serve `Saga(built_by=)` for these input and signal classes in a process that does not import the saga."""
+        """Build these input and signal classes in a process that does not import the saga."""
         for each in classes:
             build = builder_of(each)
             served = next((built_class(step.function) for step in self.steps if step.name == build.__name__), None)

@@ -7,7 +7,6 @@ become marks, and the others are put into the messages that hold them.
 from __future__ import annotations
 
 import json
-from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
@@ -42,9 +41,6 @@ _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
     float: ("float", "decimal"),
 }
 """The members of a union that a JSON number may select, best first."""
-
-is_built = ContextVar("amends_is_built", default=False)
-"""Set while a payload is converted that `built_by` will build, so that no guess about its validators applies."""
 
 
 def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
@@ -149,11 +145,8 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
     if rule.choice_values and value not in list(rule.choices) and (text := json.dumps(value)) in rule.choice_values:
         return rule.choices[list(rule.choice_values).index(text)]
     if rule.format == PayloadValue.FORMAT_DECIMAL and value.__class__ in (int, WrittenFloat):
-        # A validator might read a number and a string differently.
-        if declared.validator == PayloadField.VALIDATOR_CHANGES and not is_built.get():
-            raise InvalidFieldError(path, "expected a string; to send a number, declare Saga(..., built_by=service)")
         return value.text if isinstance(value, WrittenFloat) else str(value)
-    if declared.validator == PayloadField.VALIDATOR_CHANGES and is_built.get() and not payload_form(field.message_type):
+    if declared.validator == PayloadField.VALIDATOR_CHANGES and not payload_form(field.message_type):
         assert field.containing_type is not None
         try:
             check_value(value, field, field.containing_type.file.pool, path)

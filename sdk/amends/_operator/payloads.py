@@ -23,7 +23,7 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends._client.transport import Transport
-from amends._operator.class_json import is_built, mark_nulls, natural_json, proto_json
+from amends._operator.class_json import mark_nulls, natural_json, proto_json
 from amends._operator.errors import CommandError
 from amends._operator.json_input import fill_message, load_json, parse_json
 from amends._shared.inputs import clean, expand_home
@@ -125,13 +125,11 @@ def pack_payload(
         fill_message(converted, message, pool)
         mark_nulls(converted, message)
 
-    payload, token = Any(), is_built.set(bool(definition.built_by) and option != "--response")
+    payload = Any()
     try:
         payload.Pack(parse_json(value, GetMessageClass(kind)(), pool, option, fill), deterministic=True)
     except EncodeError as error:  # a required proto2 field is unset
         raise CommandError(f"{option}: {error}.") from error
-    finally:
-        is_built.reset(token)
     return payload
 
 

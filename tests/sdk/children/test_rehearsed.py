@@ -148,24 +148,6 @@ async def test_a_saga_undoes_an_undo_only_step_and_follows_a_rollback(rehearsal,
     assert depot.counts == {"booked Rome": -1, "told Atlantis": 1}
 
 
-@dataclass
-class Label:
-    city: str
-
-    def __post_init__(self):
-        self.city = self.city.upper()
-
-
-@rehearsed
-async def test_a_refused_input_says_which_saga_needs_built_by(rehearsal, depot):
-    child, parent = Saga("labelled", input=Label), Saga("parent", input=Parcel)
-    child.pivot("tell", Depot.tell(Parcel(child.input.city)))
-    parent.pivot("label", child.bind(Label)(city=parent.input.city))
-    end = await rehearsal.run(parent, OSLO)
-    assert end.reason == "INVALID_INPUT"
-    assert "declare it on the child if it gets fields, or on the parent for a whole message" in end.failure.message
-
-
 def offline_booking(on_unknown=None):
     parent, undo = Saga("parent", input=Parcel), parcel_return(Shipped("Offline", "t"))
     once = Retry(maximum_attempts=1)
@@ -359,7 +341,7 @@ class Meeting:
 @rehearsed
 async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
     saga, began = Saga("meeting", input=Meeting, timeout=3 * DAY), rehearsal.now
-    with pytest.raises(DefinitionError, match="of type string"):
+    with pytest.raises(DefinitionError, match="of type str,"):
         saga.sleep("wrong", until=saga.input.title)
     with pytest.raises(DefinitionError, match="needs a field that is a timedelta"):
         saga.sleep("wrong", saga.input.begin)

@@ -137,3 +137,17 @@ def test_code_without_the_builder_is_reported_and_loses_no_signal(terminal):
 def test_embedded(terminal):
     terminal.write("app.py", EMBEDDED)
     assert "paid 100 1 ann" in terminal.run("UNDECLARED=1 python app.py")
+
+
+def test_service_that_never_imports_the_saga_builds_without_a_declaration(terminal):
+    terminal.write("saga.py", SAGA.replace(", built_by=payments", ""))
+    terminal.write("service.py", SERVICE.replace('"UNDECLARED" not in os.environ', "False"))
+    signal = """message_class(Approval)(by="ANN")"""
+    terminal.write("app.py", EMBEDDED.replace(signal, """Approval("ANN")"""))
+    assert "paid 100 1 ann" in terminal.run("python app.py")
+    terminal.serve("amends dev")
+    service = terminal.serve("python service.py")
+    terminal.run("amends definition apply saga.py")
+    terminal.run("""amends saga start order --id a --input '{"amount": 5000, "day": 3}'""")
+    terminal.run(APPROVE.format("a"))
+    service.wait_for("paid 100 3 ann")

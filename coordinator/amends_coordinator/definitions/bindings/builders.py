@@ -103,7 +103,7 @@ class Builder:
 
     def __init__(self, template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> None:
         self._place = place
-        self._new = _prototype(template, place.target)
+        self._new = prototype(template, place.target)
         self._copies: _Copies = _copies(template, place, scope)
         self._puts: tuple[Put, ...] = tuple(
             _put(binding, place, scope.ledger_name)
@@ -149,7 +149,7 @@ class Builder:
             raise BindingError(f"cannot build {self._place.describe(own)}: {_describe(error)}") from None
 
 
-def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
+def prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
     """Return a factory for the message with its literals, which the bindings then overwrite."""
     new = message_class(target)
     if not (template.HasField("literals") or payload_form(target)):

@@ -1,4 +1,4 @@
-"""Refuses an input or signal that a step could not get as plain Python would give it.
+"""Finds an input or signal that a step could not get as plain Python would give it, unless a service builds it.
 
 The coordinator cannot compute a default or run a validator. That matters only where the definition reads the field, so
 these checks compare what `complete` left undone with the definition's bindings and conditions.
@@ -7,7 +7,7 @@ these checks compare what `complete` left undone with the definition's bindings 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from amends._shared.payloads.reading import read_path
 from amends._shared.payloads.rules import (
@@ -32,7 +32,7 @@ from amends_coordinator.definitions.bindings.python_targets import (
     takes_none,
 )
 from amends_coordinator.definitions.bindings.targets import Target
-from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.definitions.errors import PayloadError, UnbuiltPayloadError
 from amends_coordinator.definitions.payloads.completion import Need
 from amends_coordinator.definitions.payloads.constraints import check_item_count, checked_value
 from amends_coordinator.definitions.protobuf.fields import find_path
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.protobuf.schema import Schema
 
 DECLARE = "declare Saga(..., built_by=service)"
-_FOR_CHILDREN = ". For a child saga, declare it on the child if it gets fields, or on the parent for a whole message"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,12 +80,12 @@ class EntryChecks:
             self._ancestors[each.name] = set(each.after).union(*(self._ancestors[name] for name in each.after))
 
     def check(self, message: Message, gaps: Sequence[Gap], place: str) -> None:
-        """Raise `PayloadError` for the first field that the saga could not pass on."""
-        for gap in {(each.need, each.path): each for each in reversed(gaps)}.values():
-            for read in self._reads:
-                if problem := self._problem(gap, read):
-                    problem += _FOR_CHILDREN if not self._step and problem.endswith(DECLARE) else ""
-                    raise PayloadError(problem, path=gap.place)
+        """Raise `PayloadError`, or `UnbuiltPayloadError`, for the first field that the saga could not pass on."""
+        for gap, problem in self.problems(gaps) if gaps else ():
+            if gap.need is Need.TELL_ABSENCE:
+                raise PayloadError(problem, path=gap.place)
+            advice = f"Call builds({self._root.name}) on a function service of the saga, or {DECLARE}"
+            require_builder(message, gaps, gap.place, f"{problem}. {advice}")
         self.check_fits(message, place)
 
     def check_fits(self, message: Message, place: str, unknown: Container[str] = ()) -> None:
@@ -99,6 +98,11 @@ class EntryChecks:
             except ValueError as error:
                 path = ".".join([place, *(each.name for each in read.path)])
                 raise PayloadError(f"{_reader(read)}: {error}", path=path) from error
+
+    def problems(self, gaps: Sequence[Gap]) -> Iterator[tuple[Gap, str]]:
+        """Yield each gap that matters to the saga, with the reason."""
+        for gap in {(each.need, each.path): each for each in reversed(gaps)}.values():
+            yield from ((gap, problem) for read in self._reads if (problem := self._problem(gap, read)))
 
     def unchecked_fields(self) -> list[str]:
         """Return the fields that the saga would read from JSON although their dataclass has not checked them."""
@@ -121,14 +125,10 @@ class EntryChecks:
             return _ambiguity(gap)
         if gap.need is not Need.RUN_VALIDATOR:
             is_used = reads_field or (reads_whole and gap.need is Need.COMPUTE_DEFAULT)
-            problem = f"{field_name(field)} is missing, and only Python can {gap.need.value}; send it, or {DECLARE}"
-            return problem if is_used else ""
+            return f"{field_name(field)} is missing, and only Python can {gap.need.value}" if is_used else ""
         if not reads_field or self._is_validated_elsewhere(gap, read):
             return ""
-        return (
-            f"{_reader(read)} reads {field_name(field)}, but only Python can {gap.need.value}. Send the payload from "
-            f"Python, or {DECLARE}"
-        )
+        return f"{_reader(read)} reads {field_name(field)}, but only Python can {gap.need.value}"
 
     def _is_validated_elsewhere(self, gap: Gap, read: _Read) -> bool:
         rule = field_rule(gap.path[-1]) or PayloadField()
@@ -197,11 +197,12 @@ def entry_checks(definition: pb.SagaDefinition, schema: Schema) -> dict[str, Ent
     return {step: EntryChecks(definition, schema, schema.message(name), step) for step, name in types.items()}
 
 
-def check_absences(gaps: Sequence[Gap]) -> None:
-    """Raise `PayloadError` for the only gap that a builder cannot close. Its validators may read any field."""
+def require_builder(message: Message, gaps: Sequence[Gap], path: str, problem: str = "") -> NoReturn:
+    """Raise `UnbuiltPayloadError`, or `PayloadError` for an ambiguous field, which any validator may read."""
     for gap in gaps:
         if gap.need is Need.TELL_ABSENCE:
             raise PayloadError(_ambiguity(gap), path=gap.place)
+    raise UnbuiltPayloadError(problem, path=path, payload=message.SerializeToString(deterministic=True))
 
 
 def _ambiguity(gap: Gap) -> str:

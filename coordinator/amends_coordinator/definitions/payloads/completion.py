@@ -6,6 +6,8 @@ from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from google.protobuf.message import DecodeError
+
 from amends._shared.payloads.marks import has_undeclared_field, marks_of, set_marks, values_of
 from amends._shared.payloads.reading import has_value
 from amends._shared.payloads.rules import (
@@ -28,11 +30,12 @@ from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.constraints import check_item_count, checked_value
 from amends_coordinator.definitions.payloads.wire import comparable
+from amends_coordinator.definitions.protobuf.descriptors import message_class
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
 
-    from google.protobuf.descriptor import FieldDescriptor
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
     from google.protobuf.message import Message
 
 Path: TypeAlias = "tuple[FieldDescriptor, ...]"
@@ -87,6 +90,37 @@ def complete(
     if payload_form(message.DESCRIPTOR):  # type: ignore[arg-type]  # the stubs declare a union of two implementations
         completion.visit(message, (), place, unknown)
     return completion.gaps
+
+
+def may_change(kind: Descriptor, value: bytes) -> bool:
+    """Whether the constructor of a payload's class could change or add a field. Not if the payload is invalid."""
+    try:
+        gaps = complete(message_class(kind).FromString(value), "", sender=Sender.PYTHON, constrained=False)
+    except (DecodeError, PayloadError):
+        return False
+    rules = ((each.need, field_rule(each.path[-1]) or PayloadField()) for each in gaps)
+    return any(need is not Need.RUN_VALIDATOR or rule.validator == rule.VALIDATOR_CHANGES for need, rule in rules)
+
+
+def template_gaps(literals: Any, bound: Collection[str], path: Path = ()) -> Iterator[Gap]:
+    """Yield the gaps that every message of a template has, apart from those in lists. `bound` has its targets."""
+    marks = marks_of(literals) or PayloadMarks()
+    validated = _validated_fields(literals, marks)
+    for field in literals.DESCRIPTOR.fields:
+        rule, inner = field_rule(field) or PayloadField(), (*path, field)
+        place = ".".join(each.name for each in inner)
+        is_default = field.number in marks.default_fields
+        if rule.validator and field.number not in validated and (rule.validates_default or not is_default):
+            yield Gap(Need.RUN_VALIDATOR, inner, place)
+        if has_value(literals, field):
+            if payload_form(field.message_type) and not is_repeated(field):
+                yield from template_gaps(getattr(literals, field.name), bound, inner)
+        elif (
+            place not in bound
+            and rule.default_kind in (rule.DEFAULT_COMPUTED, rule.DEFAULT_PRIVATE)
+            and absence(field, rule, marks) is Absence.OMITTED
+        ):
+            yield Gap(Need.SUPPLY_DEFAULT, inner, place)
 
 
 def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, constrained: bool = True) -> None:

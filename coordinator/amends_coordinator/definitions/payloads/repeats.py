@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
+_DIGEST_TAG = PayloadMarks(sent_digest=bytes(32)).SerializeToString()[:-32]
+
 
 def with_default_marks(kind: Descriptor, value: bytes) -> bytes:
     """Return a payload whose marks say which fields differ from the defaults of `kind`, its sender's class."""
@@ -84,7 +86,7 @@ def with_sent_digest(kind: Descriptor, built: bytes, sent: bytes) -> bytes:
 
 def sent_digest(kind: Descriptor, value: bytes) -> bytes:
     """Return the digest that `with_sent_digest` has added, or b"". It equals the sent payload's `input_hash`."""
-    return _sent_digest(_parse_marked(kind, value))
+    return _sent_digest(_parse_marked(kind, value)) if _DIGEST_TAG in value else b""
 
 
 def _sent_digest(message: Message | None) -> bytes:

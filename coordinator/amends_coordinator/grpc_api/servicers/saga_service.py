@@ -20,6 +20,7 @@ from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.compiled import parse_definition
+from amends_coordinator.definitions.errors import UnbuiltPayloadError
 from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.definitions.validation.registration import resolve
@@ -154,7 +155,7 @@ class SagaService:
         try:
             stored = await signal(payload=payload)
         except CommandRefusedError as error:
-            if error.refusal is not Refusal.SIGNAL_CONFLICT or not definition.plan.built_by:
+            if error.refusal is not Refusal.SIGNAL_CONFLICT:
                 raise
             # An equal signal may have been built at the same time, with another generated id.
             _, payload = await self._signal_to_store(saga_id, request, _sender(context))
@@ -175,19 +176,24 @@ class SagaService:
         earlier = None if action is None else action.response
         is_own_class = definition.name in request.declaring_definitions  # the sender's constructor has run
         unbuilt = request.step in definition.payload_builders and not is_own_class
-        payload = definition.canonical_signal(
-            request.step,
-            type_name(request.payload),
-            request.payload.value,
-            stored=earlier,
-            sender=sender,
-            is_declared=await self._is_declared(request, definition),
-            unbuilt=unbuilt,
-        )
-        if unbuilt and payload != earlier:
-            sent = BuildRequest(saga_id=saga_id, step=request.step, payload=payload, metadata=stored.saga.metadata)
+        try:
+            payload = definition.canonical_signal(
+                request.step,
+                type_name(request.payload),
+                request.payload.value,
+                stored=earlier,
+                sender=sender,
+                is_declared=await self._is_declared(request, definition),
+                unbuilt=unbuilt,
+            )
+        except UnbuiltPayloadError as error:
+            wanted, metadata = definition.response_type(StepName(request.step), ACTION), stored.saga.metadata
+            sent = BuildRequest(
+                saga_id=saga_id, step=request.step, type_name=wanted, payload=error.payload, metadata=metadata
+            )
             built = await self._runner.build(await self._definitions.get(definition.name, definition.version), sent)
-            wanted = definition.response_type(StepName(request.step), ACTION)
+            if built is None:
+                raise
             payload = definition.canonical_signal(request.step, wanted, built, stored=earlier)
         return definition, payload
 

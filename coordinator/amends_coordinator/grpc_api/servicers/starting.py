@@ -9,7 +9,7 @@ from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_participants, require_start
 from amends_coordinator.core.model.ids import SagaId
-from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.definitions.errors import PayloadError, UnbuiltPayloadError
 from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.definitions.payloads.repeats import (
     is_repeat,
@@ -86,16 +86,23 @@ class StartHandler:
             require_start(current_caller.get().principal, name)
         unbuilt = "" in compiled.payload_builders and not request.input_built
         metadata = tuple(sorted(request.metadata.items())) if request.metadata else ()
-        # A repeat must succeed even if the builder is down, or its validators would now refuse the input.
-        if unbuilt and request.saga_id and (existing := await self._ledger.load_outline(SagaId(request.saga_id))):
-            return await self._existing(request, existing, compiled)
         try:
-            canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender, unbuilt=unbuilt)
-            if unbuilt:
+            try:
+                canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender, unbuilt=unbuilt)
+            except UnbuiltPayloadError as error:
+                # A repeat must succeed even if the builder is down, or its validators would now refuse the input.
+                if request.saga_id and (existing := await self._ledger.load_outline(SagaId(request.saga_id))):
+                    return await self._existing(request, existing, compiled)
                 sent = BuildRequest(
-                    saga_id=request.saga_id, payload=canonical, metadata=metadata, traceparent=trace.traceparent
+                    saga_id=request.saga_id,
+                    type_name=compiled.input_type,
+                    payload=error.payload,
+                    metadata=metadata,
+                    traceparent=trace.traceparent,
                 )
-                canonical = compiled.canonical_input(compiled.input_type, await self._runner.build(definition, sent))
+                if (built := await self._runner.build(definition, sent)) is None:
+                    raise
+                canonical = compiled.canonical_input(compiled.input_type, built)
             if chosen := compiled.chosen_participants(canonical):
                 require_participants(
                     current_caller.get().principal, compiled.plan, chosen, self._registry.possible_services

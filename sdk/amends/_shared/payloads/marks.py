@@ -34,6 +34,8 @@ M = TypeVar("M", bound=Message)
 HEADER_LIMIT_BYTES = 2_048
 """Marks that need a longer header stay in the request."""
 TABLE_LIMIT_BYTES = 16 << 20
+ACCEPTED_LIMIT_BYTES = 256 << 10
+"""A larger request does not go back with the response, which it could push past the payload limit."""
 
 _MARKS, _ACCEPTED = MarkedPayload.MARKS_FIELD_NUMBER, MarkedPayload.ACCEPTED_REQUEST_FIELD_NUMBER
 _MARKS_TAG = MarkedPayload(marks=[b""]).SerializeToString()[:-1]

@@ -193,6 +193,7 @@ def _checked(
 def checked_definition(definition: SagaDefinition, source: str, registered: Registered | None = None) -> Checked:
     """Validate and explain a definition."""
     from amends_coordinator.definitions.explain import explain
+    from amends_coordinator.definitions.validation.child_inputs import unbuilt_inputs
     from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
     from amends_coordinator.dry_run import refusals
 
@@ -202,6 +203,8 @@ def checked_definition(definition: SagaDefinition, source: str, registered: Regi
         refused = refusals(definition, resolved)
     except InvalidDefinitionError as error:
         return Checked(source=source, name=name, definition=definition, faults=error.faults)
+    if faults := tuple(unbuilt_inputs(resolved)):
+        return Checked(source=source, name=name, definition=definition, faults=faults)
     explanation = explain(resolved)
     explanation = replace(explanation, warnings=(*explanation.warnings, *refused))
     return Checked(source=source, name=name, definition=definition, explanation=explanation)

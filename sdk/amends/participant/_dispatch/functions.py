@@ -13,11 +13,12 @@ from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import grpc
+from google.protobuf import any_pb2
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._definition.builders import built_class
+from amends._definition.builders import built_class, codec_named
 from amends._definition.functions import (
     COMPENSATE,
     LOOKUP,
@@ -32,8 +33,15 @@ from amends._definition.payloads import Reading, codec_of, from_message, to_mess
 from amends._definition.payloads.codec import checked_fields
 from amends._definition.unused_calls import UnusedCalls
 from amends._shared import headers
+from amends._shared.builders import ANY_BUILDER_RPC, UNKNOWN_CLASS, builder_rpc
 from amends._shared.child_sagas import CHILD_PREFIX
-from amends._shared.payloads.marks import has_undeclared_field, marks_of, python_messages, with_accepted_request
+from amends._shared.payloads.marks import (
+    ACCEPTED_LIMIT_BYTES,
+    has_undeclared_field,
+    marks_of,
+    python_messages,
+    with_accepted_request,
+)
 from amends.errors import UnreadablePayloadError, WrongMessageError
 from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier, fail, is_async, marked
 from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
@@ -46,8 +54,6 @@ if TYPE_CHECKING:
     from amends.participant._dispatch.declared_barriers import Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
 
-ACCEPTED_LIMIT_BYTES = 256 << 10
-"""A larger request does not go back with the response, which it could push past the payload limit."""
 REMEMBERED_REQUESTS, REMEMBERED_BYTES = 256, 8 << 20
 
 
@@ -85,15 +91,34 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
         for prefix, behaviour in _behaviours(step, declared)
         for rpc in step.rpcs
     }
-    for method in served_methods(service):
-        behaviour, limits = behaviours[method.name]
-        request, response = messages = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+    behaviours[ANY_BUILDER_RPC] = partial(_build_any, service), ()
+    types = {each.name: (each.input_type, each.output_type) for each in served_methods(service)}
+    types[ANY_BUILDER_RPC] = any_pb2.Any.DESCRIPTOR, any_pb2.Any.DESCRIPTOR
+    for rpc, (behaviour, limits) in behaviours.items():
+        request, response = messages = tuple(map(GetMessageClass, types[rpc]))
         # `served_method` reads these. An interceptor sees only the handler, and a service may have two versions.
         vars(behaviour).update(amends_limits=limits, amends_messages=messages, ignore_database_writes=ignores_writes)
         handler: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
             behaviour, request_deserializer=request.FromString, response_serializer=response.SerializeToString
         )
-        yield from ((f"/{each.full_name}/{method.name}", handler) for each in service.descriptors)
+        yield from ((f"/{each.full_name}/{rpc}", handler) for each in service.descriptors)
+
+
+def _build_any(service: Service, payload: any_pb2.Any, _context: HandlerContext) -> Message:
+    """Run the constructor of a payload's class. One that `Service.builds` has declared may have moved since."""
+    name = payload.TypeName()
+    declared = next((built_class(each.function) for each in service.steps if each.name == builder_rpc(name)), None)
+    if codec := codec_named(name) or codec_of(declared):
+        message = codec.message.FromString(payload.value)
+        if not _has_newer_fields(message):
+            built = codec.encode(_decode(codec.kind.cls, message, Reading.BUILD))
+            return any_pb2.Any(type_url=payload.type_url, value=built.SerializeToString(deterministic=True))
+    raise Rejected(f"this process has no class {name} with the payload's fields", reason=UNKNOWN_CLASS)
+
+
+def _has_newer_fields(message: Message) -> bool:
+    """Whether encoding the decoded message would drop the fields of a newer class, which later steps may read."""
+    return any(has_undeclared_field(each, marks_of(each)) for _, each in python_messages(message))
 
 
 def _bound(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[Any, Any]:
@@ -212,8 +237,7 @@ class _Calls:
         if (accepted := self._accepted.get(key)) is not None:
             return _decode(self._step.request, message.FromString(accepted), Reading.UNDO), accepted
         request = _decode(self._step.request, message, reading)
-        # Encoding would drop the fields of a newer class, which later steps may read.
-        if any(has_undeclared_field(each, marks_of(each)) for _, each in python_messages(message)):
+        if _has_newer_fields(message):
             return request, None
         try:
             accepted = self._codec.encode(request).SerializeToString(deterministic=True)

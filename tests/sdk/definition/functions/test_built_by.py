@@ -517,23 +517,6 @@ def test_undeclared_saga_warns_once_and_a_declared_one_never(shop, caplog):
     assert "built_by=" in of_input
 
 
-class Priced(BaseModel):
-    price: Annotated[Decimal, AfterValidator(lambda value: positive(value))]  # noqa: PLW0108 - as users write it
-
-
-@rehearsed
-async def test_refusals_of_an_undeclared_saga_name_the_declaration(shop):
-    note = shop.step("note", Note)
-    saga = Saga("guessed", input=Basket)
-    saga.step("note", note(Note(saga.input.speed)))
-    async with shop.running(saga), refused(INVALID, "built_by=service"):
-        await shop.start("s", {"lines": [], "speed": "FAST"})
-    saga = Saga("priced", input=Priced)
-    saga.step("note", note(Note("")))
-    with pytest.raises(CommandError, match="built_by=service"):
-        pack_payload(saga.definition(), {"price": 5})
-
-
 class Converted(BaseModel):
     cents: Annotated[int, BeforeValidator(lambda value: str(value).lstrip("$"))] = 0
     days: Annotated[list[date], BeforeValidator(list)] = []

@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field
 from amends import DefinitionError, Rejected, Saga, nested
 from amends._definition.payloads import from_message, to_message
 from amends.testing import Rehearsal, run
-from tests.sdk.definition.functions.stage import Cli, Refused, Stage, numbers, state
+from tests.sdk.definition.functions.stage import Cli, Stage, numbers, state
 
 pytestmark = pytest.mark.unit
 
@@ -164,9 +164,14 @@ def test_timestamp_that_a_dataclass_has_already_computed_is_refused_with_the_edi
         requests(Note, lambda step, order: step(Note(order.text)))
 
 
-def test_binding_cannot_read_a_timestamp_that_json_omits():
-    with pytest.raises(Refused, match=r"Note\.at is missing"):
-        requests(Note, lambda step, note: step.bind(Note)(text="b", at=note.at), Cli('{"text": "a"}'))
+def test_binding_reads_a_timestamp_that_json_omits():
+    stage, saga, began = Stage(), Saga("stamped", input=Note), datetime.now(UTC)
+    step = stage.step("keep", Note)
+    for name in ("first", "second"):
+        saga.read_only(name, step.bind(Note)(text="b", at=saga.input.at))
+    stage.play(saga, Cli('{"text": "a"}'))
+    (_, first), (_, second) = stage.calls
+    assert began <= first.at == second.at
 
 
 @pytest.mark.parametrize("cls", [Ticket, TicketModel])

@@ -188,8 +188,9 @@ def test_computed_default_is_never_frozen_into_a_definition(factory):
             saga.pivot("pay", call)
     saga.read_only("fixed", pay.bind(cls)(amount=1, token=factory()))
     saga.pivot("pay", pay(saga.input))
-    with pytest.raises(Refused, match=r"Version\d+\.token is missing, and only Python can compute"):
-        stage.play(saga, Cli('{"amount": 1}'))
+    stage.play(saga, Cli('{"amount": 1}'))
+    (_, fixed), (_, built) = stage.calls
+    assert type(built.token) is type(fixed.token)
 
 
 @pytest.mark.parametrize(

@@ -72,16 +72,12 @@ def check_total(self):
 
 
 @pytest.mark.parametrize("hook", [extend, push, check_total])
-def test_list_that_post_init_changes_in_place_is_not_read_from_json(hook):
+def test_list_that_post_init_changes_in_place_is_built_before_it_is_read_from_json(hook):
     cls = dataclass_of(("prices", list[int]), namespace={"__post_init__": hook})
     stage, saga = Stage(), Saga("lines", input=cls)
     saga.read_only("show", stage.step("show", Lines)(Lines(saga.input.prices)))
-    if hook is check_total:
-        stage.play(saga, Cli('{"prices": [1]}'))
-        assert stage.calls == [("show", Lines([1]))]
-    else:
-        with pytest.raises(Refused, match=r"\.prices, but only Python can run its validator"):
-            stage.play(saga, Cli('{"prices": [1]}'))
+    stage.play(saga, Cli('{"prices": [1]}'))
+    assert stage.calls == [("show", Lines(cls([1]).prices))]
 
 
 @pytest.mark.parametrize("factory", [lambda: request.tenant, partial(Request.user, request)])

@@ -191,7 +191,7 @@ def test_json_does_not_bypass_a_validator():
     stage, direct, checked = Stage(), Saga("direct", input=source), Saga("checked", input=source)
     show, pack = stage.step("show", source), stage.step("pack", Row)
     direct.pivot("pack", pack(Row([direct.input.amount])))
-    with pytest.raises(Refused, match=r"reads Model\d+\.amount, but only Python can run its validator"):
+    with pytest.raises(Refused, match="must be positive"):
         stage.play(direct, Cli('{"amount": -1}'))
     checked.read_only("show", show(checked.input))
     checked.pivot("pack", pack(Row([checked.input.amount])), when=is_one_of(checked.input.size, Size.SMALL))

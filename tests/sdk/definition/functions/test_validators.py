@@ -14,7 +14,7 @@ from amends.participant._dispatch import functions
 from amends.testing import Rehearsal, run
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, OtherClass, Refused, Stage, state
+from tests.sdk.definition.functions.stage import Cli, Grpcurl, OtherClass, Stage, state
 
 pytestmark = pytest.mark.unit
 
@@ -144,14 +144,12 @@ def test_invalid_value_is_rejected_before_the_function_runs():
     assert stage.calls == []
 
 
-def test_field_that_a_validator_would_change_is_not_read_from_json():
+def test_field_that_a_validator_would_change_is_built_before_it_is_read_from_json():
     stage, saga = Stage(), Saga("fee", input=WithFee)
     saga.pivot("pay", stage.step("pay", Plain)(Plain(saga.input.amount)))
-    for given in (Cli('{"amount": 100}'), Grpcurl('{"amount": 100}')):
-        with pytest.raises(Refused, match=r"step pay reads WithFee\.amount, but only Python can run its validator"):
-            stage.play(saga, given)
-    stage.play(saga, WithFee(100))
-    assert amounts(stage) == [("pay", 130)]
+    for given in (Cli('{"amount": 100}'), Grpcurl('{"amount": 100}'), WithFee(100)):
+        stage.play(saga, given)
+        assert amounts(stage) == [("pay", 130)]
 
 
 def test_constructor_with_references_is_refused_only_if_its_validator_would_run_twice():

@@ -1,0 +1,47 @@
+"""Finds the children that could never start, because no service can run the constructor of their input.
+
+Only `amends check` reports them. Registration cannot know which further classes the process of a service has.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends._shared.child_sagas import child_calls, descendants
+from amends._shared.payloads.rules import payload_form
+from amends_coordinator.definitions.bindings.builders import prototype
+from amends_coordinator.definitions.bindings.entry import EntryChecks
+from amends_coordinator.definitions.builders import function_services, imports_module_of
+from amends_coordinator.definitions.errors import Violation
+from amends_coordinator.definitions.payloads.completion import template_gaps
+from amends_coordinator.definitions.protobuf.schema import Schema
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from amends.v1 import saga_definition_pb2 as pb
+
+
+def unbuilt_inputs(resolved: pb.SagaDefinition) -> Iterator[Violation]:
+    """Yield a fault for each such call, at any depth. A whole message may come from Python, so it has none."""
+    for path, call in child_calls(resolved):
+        child, schema = call.saga, Schema(call.saga.descriptors)
+        yield from (Violation(f"{path}.saga.{each.path}", each.description) for each in unbuilt_inputs(child))
+        if (
+            child.built_by
+            or call.request.forwards_message
+            or not payload_form(kind := schema.message(child.input_type))
+        ):
+            continue
+        bound = {each.target for each in call.request.bindings}
+        gaps = list(template_gaps(prototype(call.request, kind)(), bound))
+        if (found := next(EntryChecks(child, schema, kind).problems(gaps), None)) is None:
+            continue
+        family = (resolved, *descendants(resolved))
+        files = (file for each in family for file in function_services(each, Schema(each.descriptors)).values())
+        if not any(imports_module_of(file, kind) for file in files):
+            yield Violation(
+                f"{path}.request",
+                f"the child saga {child.name} could never start: its {found[1]}. No function service of either saga"
+                f" uses a class of {kind.file.package}, so declare Saga({child.name!r}, ..., built_by=service)",
+            )
