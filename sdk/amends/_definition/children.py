@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import accumulate
 from types import NoneType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast
 
 from google.protobuf.descriptor_pb2 import MethodOptions
 
@@ -16,12 +16,19 @@ from amends._shared.child_sagas import CHILD_PREFIX, CHILDREN_LIMIT_BYTES, REGIS
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from google.protobuf.descriptor import MethodDescriptor
 
     from amends._definition.references import Scope
     from amends.v1.saga_definition_pb2 import SagaDefinition
+
+P = ParamSpec("P")
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+NO_INPUT: Any = ...
+"""The default of a child's input, so that a call with fields gets a `DefinitionError` instead of a `TypeError`."""
 
 
 class _SagaDescriptor:
@@ -33,20 +40,40 @@ class _SagaDescriptor:
         self.input_type, self.output_type = (descriptor_of(message_class(each)) for each in (request, response))
 
 
-def child_method(child: Child) -> Method[..., Any, Any]:
-    """Return a saga as a method, so that it is bound and read like any other call."""
-    saga = child.saga
-    response = NoneType if child.detached or saga.output_class is None else saga.output_class
-    descriptor = cast("MethodDescriptor", _SagaDescriptor(saga.input_class, response))
-    return Method(CHILD_PREFIX + saga.name, descriptor, saga.input_class, response, child=child)
+class ChildCalls(Generic[In, Out]):
+    """Describes the calls of a saga as a child, or as a detached child.
 
+    Attributes:
+        method: The saga as a method, so that it is bound and read like any other call.
+    """
 
-def child_call(method: Method[..., Any, Any], request: object) -> Call[Any, Any]:
-    """Bind a child's input. A handler that does so and drops the call has mistaken it for a start."""
-    call = method.with_request(request)
-    if not call.template.sources:
-        note_described(call, method.full_name)
-    return call
+    def __init__(self, child: Child) -> None:
+        saga = child.saga
+        response = NoneType if child.detached or saga.output_class is None else saga.output_class
+        descriptor = cast("MethodDescriptor", _SagaDescriptor(saga.input_class, response))
+        self.method: Method[..., In, Out] = Method(
+            CHILD_PREFIX + saga.name, descriptor, saga.input_class, cast("Any", response), child=child
+        )
+        self._name = f"{saga.name}.detached" if child.detached else saga.name
+
+    def __call__(self, request: In = NO_INPUT, /, **fields: Never) -> Call[In, Out]:
+        """Bind the child's whole input. A handler that does so and drops the call has mistaken it for a start."""
+        if fields or request is NO_INPUT:
+            kind = self.method.request.__name__
+            raise DefinitionError(
+                f"{self._name} takes one {kind}. To pass fields, write {self._name}.bind({kind})(...)"
+            )
+        call = self.method.with_request(request)
+        if not call.template.sources:
+            note_described(call, self.method.full_name)
+        return call
+
+    def bind(self, request: Callable[P, In]) -> Method[P, In, Out]:
+        """Return a method that takes the fields of the child's input."""
+        wanted = self.method.request
+        if message_class(request, f"saga {self._name!r}: the argument of bind()") is not message_class(wanted):
+            raise DefinitionError(f"saga {self._name!r} takes {wanted.__name__}, not {request!r}")
+        return cast("Method[P, In, Out]", self.method)
 
 
 def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, object], *, may_detach: bool) -> None:

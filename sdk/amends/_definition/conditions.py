@@ -98,7 +98,7 @@ def condition_of(given: object, where: str) -> Condition:
         return given
     source = data_source(given, where)
     if source.shape.text != "bool":
-        raise DefinitionError(f"{where}: {source} is of type {source.shape.text}: use a bool, is_set() or is_one_of()")
+        raise DefinitionError(f"{where}: {source} is of type {source.shape}: use a bool, is_set() or is_one_of()")
     return Condition(source)
 
 
@@ -129,4 +129,4 @@ def _value_name(source: Source, value: object) -> str:
         return enum.values_by_number[value].name
     if source.shape.fits(STRING) and isinstance(value, Enum | str):
         return stored_text(value)
-    raise DefinitionError(f"is_one_of: {source} is of type {source.shape.text}, which cannot be tested for {value!r}")
+    raise DefinitionError(f"is_one_of: {source} is of type {source.shape}, which cannot be tested for {value!r}")

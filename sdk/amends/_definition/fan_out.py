@@ -18,7 +18,7 @@ def check_concurrency(where: str, concurrency: object, *, has_child: bool) -> No
 def check_fan_out(where: str, items: Source, kind: str, *, best_effort: bool) -> Shape:
     """Validate the arguments of `for_each`, and return the shape of one item."""
     if items.shape.item is None:
-        raise DefinitionError(f"{where}: {items} is of type {items.shape.text}, but items must be a list")
+        raise DefinitionError(f"{where}: {items} is of type {items.shape}, but items must be a list")
     if kind not in ("compensatable", "read_only", "retriable"):
         raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
     if best_effort and kind == "compensatable":

@@ -6,13 +6,15 @@ only records a path, and any operation that needs a value raises `NotAValueError
 
 from __future__ import annotations
 
+import dataclasses
 import difflib
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._shared.payloads.rules import BOX, UNION, is_repeated, payload_form
+from amends._definition.payloads.type_names import python_types
+from amends._shared.payloads.rules import BOX, DATACLASS, MODEL, UNION, is_repeated, payload_form
 from amends.errors import NotAValueError, UnknownFieldError
 from amends.v1 import saga_definition_pb2
 
@@ -82,7 +84,7 @@ class Source:
         """Return the source for a nested field."""
         message = self.shape.message
         if message is None:
-            raise UnknownFieldError(f"{self} is of type {self.shape.text}: it has no field {name!r}")
+            raise UnknownFieldError(f"{self} is of type {self.shape}: it has no field {name!r}")
         if payload_form(message) == UNION:
             raise UnknownFieldError(f"{self} is a union, so its field {name!r} may not exist: pass the whole value")
         field = find_field(message, name)
@@ -92,7 +94,10 @@ class Source:
 
     def unboxed(self) -> Source:
         """Return the source of a list's element as Python sees it, if protobuf needs a message around it."""
-        return self.field("value") if payload_form(self.shape.message) == BOX else self
+        if payload_form(self.shape.message) != BOX:
+            return self
+        inner = self.field("value")
+        return replace(inner, shape=replace(inner.shape, python=self.shape.python))
 
     def binding(self, target: str) -> saga_definition_pb2.Binding:
         """Return the binding that copies this source into `target`."""
@@ -226,16 +231,23 @@ _PLAIN = {
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A field's approximate type. Registration is stricter: it also rejects numeric narrowing."""
+    """A field's approximate type. Registration is stricter: it also rejects numeric narrowing.
+
+    `text` is the protobuf type. Errors name `python` instead, if a Python class declares the field.
+    """
 
     text: str
     message: Descriptor | None = None
     enum: EnumDescriptor | None = None
     item: Shape | None = None
+    python: str = dataclasses.field(default="", compare=False)
+
+    def __str__(self) -> str:
+        return self.python or self.text
 
     def repeated(self) -> Shape:
         """Return the shape of a list of such values."""
-        return Shape(f"repeated {self.text}", item=self)
+        return Shape(f"repeated {self.text}", item=self, python=self.python and f"list[{self.python}]")
 
     def fits(self, other: Shape) -> bool:
         """Whether a value of this shape can be copied into a field of the other one."""
@@ -247,17 +259,18 @@ STRING = Shape("string")
 
 def shape_of_message(descriptor: Descriptor) -> Shape:
     """The shape of a whole message."""
-    return Shape(f"message {descriptor.full_name}", descriptor)
+    is_class = payload_form(descriptor) in (DATACLASS, MODEL)
+    return Shape(f"message {descriptor.full_name}", descriptor, python=descriptor.full_name if is_class else "")
 
 
 def shape_of_field(field: FieldDescriptor) -> Shape:
     """The shape of a field's value."""
-    entry = field.message_type
+    entry, (python, element) = field.message_type, python_types(field)
     if entry is not None and entry.GetOptions().map_entry:
         key, value = entry.fields_by_name["key"], entry.fields_by_name["value"]
-        return Shape(f"map from {_single(key).text} to {_single(value).text}")
+        return Shape(f"map from {_single(key).text} to {_single(value).text}", python=python)
     single = _single(field)
-    return single.repeated() if is_repeated(field) else single
+    return replace(replace(single, python=element).repeated() if is_repeated(field) else single, python=python)
 
 
 def _single(field: FieldDescriptor) -> Shape:

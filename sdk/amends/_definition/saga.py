@@ -6,13 +6,13 @@ import hashlib
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, TypeVar, cast, overload
 from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 
 from amends._definition.builders import warn_of_skipped_code
-from amends._definition.children import child_call, child_method
+from amends._definition.children import NO_INPUT, ChildCalls
 from amends._definition.conditions import data_source, response_condition
 from amends._definition.dead_letters import handler_step
 from amends._definition.definition import SagaSpec, build_definition, duration_message
@@ -85,6 +85,18 @@ class _CachedDefinition:
     changes: tuple[int, int]
     content: bytes
     fingerprint: str
+
+
+class _Detached:
+    """`Saga.detached`: a method that also has `bind`."""
+
+    def __get__(self, saga: Saga[In, Any] | None, owner: type, /) -> ChildCalls[In, None]:
+        if saga is None:
+            return cast("ChildCalls[In, None]", self)
+        return ChildCalls(cast("Child", saga.method.child)._replace(detached=True))
+
+    def __call__(self, saga: Saga[In, Any], request: In, /) -> Call[In, None]:
+        return saga.detached(request)
 
 
 class Saga(Generic[In, Out]):
@@ -171,27 +183,30 @@ class Saga(Generic[In, Out]):
     def __repr__(self) -> str:
         return f"<saga {self.name!r}: {', '.join(step.name for step in self._steps) or 'no steps yet'}>"
 
-    def __call__(self, request: In, /) -> Call[In, Out]:
+    def __call__(self, request: In = NO_INPUT, /, **fields: Never) -> Call[In, Out]:
         """Describe a call that runs this saga as a child, for a step or a compensation. This starts nothing.
 
         The request is the child's input, as for a function step. The step's response is the child's output.
         """
-        return child_call(self.method, request)
+        return self._as_child()(request, **fields)
 
     def bind(self, request: Callable[P, In]) -> Method[P, In, Out]:
         """Return a method that takes the fields of the child's input: `shipment.bind(Parcel)(sku=order.input.sku)`."""
-        if _message_class(f"saga {self.name!r}: the argument of bind()", request) is not self.input_type:
-            raise DefinitionError(f"saga {self.name!r} takes {self.input_class.__name__}, not {request!r}")
-        return cast("Method[P, In, Out]", self.method)
+        return self._as_child().bind(request)
 
-    def detached(self, request: In, /) -> Call[In, None]:
-        """Describe a call that only starts this saga, for a `retriable` or `on_compensated` step."""
-        return child_call(child_method(Child(self, self._scope, detached=True)), request)
+    detached = _Detached()
+    """Describes a call that only starts this saga, for a `retriable` or `on_compensated` step.
+
+    Write `survey.detached(order.input.customer)`, or `survey.detached.bind(Customer)(email=order.input.email)`.
+    """
 
     @property
     def method(self) -> Method[..., In, Out]:
         """This saga as a method. It lets `compensation=` take a saga, whose input is then filled by name."""
-        return child_method(Child(self, self._scope, detached=False))
+        return self._as_child().method
+
+    def _as_child(self) -> ChildCalls[In, Out]:
+        return ChildCalls(Child(self, self._scope, detached=False))
 
     @property
     def steps(self) -> tuple[Step[Any, Any], ...]:

@@ -451,7 +451,7 @@ def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:
         raise DefinitionError(f"{where}: participant is {source} of {source.scope!r}, but this is {scope!r}")
     if source.root != "input" or not source.shape.fits(STRING):
         raise DefinitionError(
-            f"{where}: participant is {source}, of type {source.shape.text}; use a name or a string field of the input"
+            f"{where}: participant is {source}, of type {source.shape}; use a name or a string field of the input"
         )
     return "", ".".join(source.path)
 

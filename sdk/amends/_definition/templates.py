@@ -202,7 +202,7 @@ def template_of(payload_type: type, where: str, request: object) -> Template:
         return request
     source = source_of(request)
     if source is not None and not source.shape.fits(shape_of_message(descriptor)):
-        raise DefinitionError(f"{where} takes {descriptor.full_name}, but {source} is of type {source.shape.text}")
+        raise DefinitionError(f"{where} takes {descriptor.full_name}, but {source} is of type {source.shape}")
     if codec and source is not None:
         template = _class_template(codec, where, {name: getattr(request, name) for name in names})
         return replace(template, forwards_message=bool(names) and _must_forward(codec, source))
@@ -301,7 +301,7 @@ class _References:
 
     def add(self, target: str, source: Source, wanted: Shape) -> None:
         if not source.shape.fits(wanted):
-            raise self._mismatch(target, wanted, f"but {source} is of type {source.shape.text}")
+            raise self._mismatch(target, wanted, f"but {source} is of type {source.shape}")
         self.sources.append((target, source))
 
     def extract(self, field: FieldDescriptor, value: Any, codec: FieldCodec | None = None) -> object:
@@ -357,7 +357,7 @@ class _References:
         if not isinstance(value, Template):
             raise self._mismatch(target, shape, f"not this {type(value).__name__} with references in it")
         if not (given := shape_of_message(descriptor_of(value.message_type))).fits(shape):
-            raise self._mismatch(target, shape, f"not {given.text}")
+            raise self._mismatch(target, shape, f"not {given}")
         self.sources += [(f"{target}.{inner}", source) for inner, source in value.sources]
         is_optional = source is not None and codec is not None and not (codec.required or codec.container)
         self.required.update(f"{target}.{inner}" for inner in value.required if not is_optional)
@@ -365,7 +365,7 @@ class _References:
         return value.literals
 
     def _mismatch(self, target: str, wanted: Shape, problem: str) -> DefinitionError:
-        return DefinitionError(f"{self.where}: {target} is of type {wanted.text}, {problem}")
+        return DefinitionError(f"{self.where}: {target} is of type {wanted}, {problem}")
 
 
 def _takes_none(codec: FieldCodec) -> bool:
@@ -403,7 +403,7 @@ def _wrapped(wrapper: Codec, value: object, where: str) -> dict[str, object]:
             inner = described.message_type.fields[0] if described.message_type and _is_box(member) else described
             if shape.fits(shape_of_field(inner)) and format_of(rule.value) == format_of(member.rule.value):
                 return {name: value}
-        raise DefinitionError(f"{where} takes {' or '.join(wrapper.fields)}, not {shape.text}")
+        raise DefinitionError(f"{where} takes {' or '.join(wrapper.fields)}, not {shape}")
     if source is not None and wrapper.kind.form != BOX:
         raise DefinitionError(f"{where} takes a tuple of other types than {source}")
     return wrapper.kind.values(value)

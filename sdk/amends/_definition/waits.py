@@ -52,7 +52,7 @@ def _time_source(source: Source, python_type: str, message: str, where: str) -> 
     has_offset = message == "Timestamp" and rule is not None and rule.value.constraints == OFFSET_DATETIME
     if not (has_offset or source.shape.text == f"message google.protobuf.{message}") or not source.path:
         raise DefinitionError(
-            f"{where}: {source} is of type {source.shape.text}, but this sleep needs a field that is a {python_type} or"
+            f"{where}: {source} is of type {source.shape}, but this sleep needs a field that is a {python_type} or"
             f" a google.protobuf.{message}. Pass a length as the second argument, and an end as until="
         )
     path = ".".join(source.path)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._shared.payloads.rules import is_repeated
+from amends._shared.payloads.rules import field_rule, is_repeated
 from amends_coordinator.definitions.errors import DefinitionError, did_you_mean, listing, quote
 
 if TYPE_CHECKING:
@@ -53,6 +53,7 @@ class Shape:
     key: str = ""
     message: Descriptor | None = dataclasses.field(default=None, compare=False)
     enum: EnumDescriptor | None = dataclasses.field(default=None, compare=False)
+    is_python: bool = dataclasses.field(default=False, compare=False)
 
     def __str__(self) -> str:
         if self.form == "map":
@@ -78,6 +79,7 @@ def field_shape(field: FieldDescriptor) -> Shape:
         name=_value_name(field),
         message=field.message_type,
         enum=field.enum_type,
+        is_python=field_rule(field) is not None,
     )
 
 
@@ -87,6 +89,8 @@ def mismatch(source: Shape, target: Shape) -> str | None:
         return None
     narrows = source.form == target.form and not source.key and (target.name, source.name) in WIDENINGS
     why = ", because not all of its values would fit" if narrows else ""
+    if narrows and source.is_python:  # The SDK reports every other mismatch itself.
+        why += f" ({source.name} holds a Python {'float' if source.name == 'double' else 'int'})"
     return f"a value of type {source} does not fit a field of type {target}{why}"
 
 

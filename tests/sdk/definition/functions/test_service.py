@@ -155,7 +155,10 @@ def ignores_unknown(request: Stay, booking: Booking) -> None: ...
         (lambda: book_room.lookup(echo.function), "lookup echo must be"),
         (lambda: pay.lookup(pay.function), "must return a value"),
         (lambda: book_room(trip.input), "takes .*Stay, but saga.input"),
-        (lambda: book_room(Stay(trip.input, nights=trip.input.name)), "nights is of type integer"),
+        (
+            lambda: book_room(Stay(trip.input, nights=trip.input.name)),
+            "nights is of type int, but saga.input.name is of type str",
+        ),
         (lambda: book_room(Stay(trip.input, nights="2")), "nights: expected int"),
         (lambda: book_room.bind(Guest), "takes Stay"),
         (lambda: book_room.bind(Stay)(nights=2), "guest is missing"),
