@@ -82,9 +82,10 @@ def test_planted_difference_is_found(pair, planted, field, monkeypatch):
 
 
 def test_pair_that_differs_fails_the_run_and_can_be_replayed(monkeypatch, capsys):
-    monkeypatch.setattr(guards, "child_passes_doubt", lambda _: True)
-    assert main(["--only-pairs", "--seeds", "1"]) == 1
+    monkeypatch.setattr("tests.verification.generated.program.draw_pair", lambda _: pair_of((PAY,)))
+    with monkeypatch.context() as planted:
+        planted.setattr(guards, "child_passes_doubt", lambda _: True)
+        assert main(["--only-pairs", "--seeds", "1"]) == 1
     assert capsys.readouterr().out.endswith('"--replay-pair 0"\nnesting: pairs=1 differences=1\n')
-    monkeypatch.undo()
     assert main(["--replay-pair", "0"]) == 0
     assert "whole-0~kid" in capsys.readouterr().out
