@@ -173,11 +173,6 @@ class Family:
         calls = ((call, saga.id) for saga in self.sagas.values() for call in saga.intents)
         return sorted((call.step, saga_id) for call, saga_id in calls if call.state is IntentState.WAITING)
 
-    def only_awaits_children(self, saga_id):
-        saga = self.sagas[saga_id]
-        active = [call for call in saga.intents if call.state in (IntentState.PENDING, IntentState.WAITING)]
-        return bool(active) and all(call.is_child and call.state is IntentState.WAITING for call in active)
-
 
 class PairOperator(Operator):
     async def settle(self, letter_id):
@@ -296,11 +291,10 @@ class PairSimulation(Simulation):
         return Observation(reply, outcome if has_ended else (), effects, letters, pages, *stuck)
 
     async def _is_listed(self, host):
-        """A parent that waits for a child makes no progress, whatever that child does. So only the child counts."""
         if any(saga.attention_required for saga in self._family.sagas.values()):
             return True
         stalled = [each.saga_id async for each in host.client.list(stalled_for=STUCK)] if self._family.has_work else []
-        return not all(map(self._family.only_awaits_children, stalled))
+        return bool(stalled)
 
     def _alerts(self):
         """A parent stays `COMPENSATING` while its child needs an operator, so both alerts on rollbacks count as one."""

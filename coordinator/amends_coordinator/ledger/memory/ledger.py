@@ -215,13 +215,23 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             record.participants = frozenset()
         return len(over[:limit])
 
+    def _awaits_busy_child(self, wanted: SagaFilter, saga: Saga) -> bool:
+        if wanted.stalled_since is None or not any(call.awaits_child for call in saga.intents):
+            return False
+        if any(call.in_flight or call.next_attempt_time is not None for call in saga.intents):
+            return False
+        below = (each for saga_id, each in self.store.records.items() if saga_id.startswith(f"{saga.id}~"))
+        return any(_is_busy(each, wanted.stalled_since) for each in below)
+
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         await self._reading()
         found = sorted(
             (
                 replace(record.stored, waits_for=record.waits_for)
                 for record in self.store.records.values()
-                if (before is None or _position(record.stored) < before) and _matches(wanted, record)
+                if (before is None or _position(record.stored) < before)
+                and _matches(wanted, record)
+                and not self._awaits_busy_child(wanted, record.stored.saga)
             ),
             key=_position,
             reverse=True,
@@ -450,5 +460,9 @@ def _is_stalled(wanted: SagaFilter, record: Record) -> bool:
     if wanted.stalled_since is None:
         return True
     unfinished = not saga.state.ended or saga.due_time is not None
-    is_queued = record.waits(WaitKind.LINE) and saga.updated_time <= saga.progress_time
-    return unfinished and saga.progress_time <= wanted.stalled_since and not is_queued
+    return unfinished and not _is_busy(record, wanted.stalled_since)
+
+
+def _is_busy(record: Record, since: Instant) -> bool:
+    saga = record.stored.saga
+    return saga.progress_time > since or (record.waits(WaitKind.LINE) and saga.updated_time <= saga.progress_time)

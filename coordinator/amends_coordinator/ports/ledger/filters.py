@@ -53,8 +53,8 @@ class SagaFilter:
     """Matches the sagas that satisfy every field that is set.
 
     `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress,
-    unless they have only waited for a slot since. `parent_id` relies on each child having a `derived_id`. A purged saga
-    keeps its parent.
+    unless they have only waited for a slot since, or only wait for children while a descendant is not stalled.
+    `parent_id` relies on each child having a `derived_id`. A purged saga keeps its parent.
     """
 
     states: frozenset[SagaState] = frozenset()

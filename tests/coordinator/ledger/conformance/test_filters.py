@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Saga
-from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason, IntentState, SagaState
 from amends_coordinator.ledger.sql.read import index_scans, listing
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 from tests.support.ledger.rigs import Rig, opened
-from tests.support.ledger.sagas import DEFINITION, after, new, plan_of, saga, succeeded, write
+from tests.support.ledger.sagas import DEFINITION, after, intent, new, plan_of, saga, succeeded, write
 
 pytestmark = pytest.mark.conformance
 
@@ -203,6 +203,22 @@ async def test_short_pages_omit_no_saga(rig: Rig, monkeypatch: pytest.MonkeyPatc
     ledger = await opened(rig)
     assert await disagreements(ledger, (("three states", "within"),), limit=6) == []
     await ledger.close()
+
+
+@pytest.mark.parametrize("labels", [{}, {"team": "shop"}], ids=["by state", "by label"])
+async def test_progress_of_a_child_counts_for_the_parent_that_only_waits(
+    ledger: Ledger, labels: dict[str, str]
+) -> None:
+    child = replace(intent("kid"), method="saga:kid", state=IntentState.WAITING)
+    signal = replace(intent("nod"), method="", state=IntentState.WAITING, next_attempt_time=after(900))
+    own = {"busy": (), "busy~kid": (), "stuck": (), "calls": (intent("pay"),), "waits": (signal,)}
+    sagas = [replace(saga(name), intents=(child, *others)) for name, others in own.items()]
+    sagas += [saga("stuck~kid"), saga("detaches")]
+    busy = ("busy~kid~kid", "calls~kid", "waits~kid", "detaches~kid", "stuck2")
+    for each in (*sagas, *(saga(name, time=after(600)) for name in busy)):
+        await ledger.start(new(replace(each, labels=labels)))
+    found = await listed(ledger, SagaFilter(stalled_since=after(500), labels=labels), limit=LIMIT)
+    assert sorted(found) == ["calls", "detaches", "stuck", "stuck~kid", "waits"]
 
 
 async def test_pagination_is_stable_under_new_starts(ledger: Ledger) -> None:

@@ -22,7 +22,8 @@ from sqlalchemy import (
     tuple_,
 )
 
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.plan import CHILD_PREFIX
+from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
@@ -196,7 +197,10 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "without_parent": lambda row: ~_links_begin(row, "of_any_parent"),
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
     "stalled": lambda row: and_(
-        row.progress_time <= _instant("of_stalled_since"), _is_unfinished(row), ~_is_queued(row)
+        row.progress_time <= _instant("of_stalled_since"),
+        _is_unfinished(row),
+        ~_is_queued(row),
+        ~_awaits_busy_child(row),
     ),
 }
 
@@ -204,6 +208,21 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
 def _is_queued(row: Columns) -> ColumnElement[bool]:
     """Whether the saga has done nothing but wait in a line since its last progress. A retry has written since."""
     return and_(row.waits_for.startswith(IN_LINE), row.updated_time <= row.progress_time)
+
+
+def _awaits_busy_child(row: Columns) -> ColumnElement[bool]:
+    """Whether the saga only waits for children, and a saga below it is not stalled. Their ids begin with its own."""
+    call, below = schema.intent.c, _saga.alias("below").c
+    is_own = call.saga_id == row.id
+    child = _looked_up(is_own, call.state == IntentState.WAITING.value, call.method.startswith(CHILD_PREFIX))
+    other = _looked_up(is_own, or_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_not(None)))
+    is_busy = or_(below.progress_time > _instant("of_stalled_since"), _is_queued(below))
+    busy = _looked_up(below.id > row.id + "~", below.id < row.id + "~\x7f", is_busy)
+    has_child, has_other, has_busy = (
+        each.correlate_except(schema.intent, below.id.table).scalar_subquery().is_not(None)
+        for each in (child, other, busy)
+    )
+    return and_(has_child, ~has_other, has_busy)
 
 
 def _is_unfinished(row: Columns) -> ColumnElement[bool]:
