@@ -61,9 +61,10 @@ def function_services(definition: pb.SagaDefinition, schema: Schema) -> dict[tup
     }
 
 
-def imports_module_of(file: FileDescriptor, kind: Descriptor) -> bool:
-    """Whether a service uses a class from the module of `kind`. Its process then has every class of that module."""
-    return any(each.package == kind.file.package or imports_module_of(each, kind) for each in file.dependencies)
+def uses_class(file: FileDescriptor, kind: Descriptor) -> bool:
+    """Whether the methods of a service take or return a class, at any depth. Its process then has that class."""
+    names = (message.full_name for each in file.dependencies for message in each.message_types_by_name.values())
+    return kind.full_name in names or any(uses_class(each, kind) for each in file.dependencies)
 
 
 def _payload_types(definition: pb.SagaDefinition) -> dict[str, str]:

@@ -22,7 +22,7 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome, StepKind
-from amends_coordinator.definitions.builders import imports_module_of
+from amends_coordinator.definitions.builders import uses_class
 from amends_coordinator.definitions.errors import PayloadError, listing
 from amends_coordinator.definitions.payloads.repeats import with_sent_digest
 from amends_coordinator.definitions.payloads.wire import request_to_send
@@ -115,7 +115,7 @@ async def _ask_services(
     files = {key: file for each in family for key, file in each.function_services.items()}
     packed = Any(type_url=TYPE_URL_PREFIX + kind.full_name, value=call.request).SerializeToString()
     call, failure = replace(call, request=packed, parses=family[0].parser_of(Any.DESCRIPTOR.full_name)), None
-    for service, participant in sorted(files, key=lambda key: not imports_module_of(files[key], kind)):
+    for service, participant in sorted(files, key=lambda key: not uses_class(files[key], kind)):
         sent, refusal = _addressed(
             context, replace(call, method=f"{service}/{ANY_BUILDER_RPC}", participant=participant)
         )

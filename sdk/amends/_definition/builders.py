@@ -7,8 +7,6 @@ coordinator calls it before it stores a JSON payload. Without `built_by`, it ask
 from __future__ import annotations
 
 import logging
-import sys
-from contextlib import suppress
 from copy import deepcopy
 from functools import cache, partial
 from types import FunctionType, MethodType
@@ -46,21 +44,11 @@ def built_class(function: object) -> type | None:
 
 
 def codec_named(message_name: str) -> Codec | None:
-    """Return the codec of a class that this process uses as a payload, or that is in the same module as one.
+    """Return the codec of a class that this process uses as a payload.
 
-    The caller chooses the name, so nothing is imported. An unused class of pydantic-settings is never returned.
+    The caller chooses the name. It must not reach any other class, whose defaults may be secrets.
     """
-    known = known_codecs()
-    for codec in reversed(known):
-        if codec.message.DESCRIPTOR.full_name == message_name:
-            return codec
-    for module in {each.kind.cls.__module__ for each in known}:
-        found = getattr(sys.modules.get(module), message_name.rpartition(".")[2], None)
-        if getattr(found, "__module__", "") == module and not hasattr(found, "settings_customise_sources"):
-            with suppress(DefinitionError):
-                if (other := codec_of(found)) and other.message.DESCRIPTOR.full_name == message_name:
-                    return other
-    return None
+    return next((each for each in reversed(known_codecs()) if each.message.DESCRIPTOR.full_name == message_name), None)
 
 
 @cache

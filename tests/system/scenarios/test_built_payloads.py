@@ -139,9 +139,9 @@ def test_embedded(terminal):
     assert "paid 100 1 ann" in terminal.run("UNDECLARED=1 python app.py")
 
 
-def test_service_that_never_imports_the_saga_builds_without_a_declaration(terminal):
+def test_service_that_has_the_classes_builds_without_built_by(terminal):
     terminal.write("saga.py", SAGA.replace(", built_by=payments", ""))
-    terminal.write("service.py", SERVICE.replace('"UNDECLARED" not in os.environ', "False"))
+    terminal.write("service.py", SERVICE)
     signal = """message_class(Approval)(by="ANN")"""
     terminal.write("app.py", EMBEDDED.replace(signal, """Approval("ANN")"""))
     assert "paid 100 1 ann" in terminal.run("python app.py")

@@ -11,7 +11,7 @@ from amends._shared.child_sagas import child_calls, descendants
 from amends._shared.payloads.rules import payload_form
 from amends_coordinator.definitions.bindings.builders import prototype
 from amends_coordinator.definitions.bindings.entry import EntryChecks
-from amends_coordinator.definitions.builders import function_services, imports_module_of
+from amends_coordinator.definitions.builders import function_services, uses_class
 from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.definitions.payloads.completion import template_gaps
 from amends_coordinator.definitions.protobuf.schema import Schema
@@ -39,9 +39,9 @@ def unbuilt_inputs(resolved: pb.SagaDefinition) -> Iterator[Violation]:
             continue
         family = (resolved, *descendants(resolved))
         files = (file for each in family for file in function_services(each, Schema(each.descriptors)).values())
-        if not any(imports_module_of(file, kind) for file in files):
+        if not any(uses_class(file, kind) for file in files):
             yield Violation(
                 f"{path}.request",
                 f"the child saga {child.name} could never start: its {found[1]}. No function service of either saga"
-                f" uses a class of {kind.file.package}, so declare Saga({child.name!r}, ..., built_by=service)",
+                f" uses {kind.name}, so declare Saga({child.name!r}, ..., built_by=service)",
             )

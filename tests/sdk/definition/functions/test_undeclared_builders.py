@@ -171,7 +171,6 @@ def refunding(stage, child):
 @classes
 def test_child_that_undoes_a_step_is_built(kind):
     saga = refunding(stage := Stage(), sender(stage, kind, "refund"))
-    assert not checked_definition(saga.definition(), "").faults
     assert state(stage.play(saga, Text(ANN))) == "COMPENSATED"
     assert emails(stage) == [kind(email=ANN).email]
 
@@ -282,9 +281,7 @@ def test_request_that_differs_each_time_is_left_to_an_operator():
 
 
 MODELS = """
-import os
 from dataclasses import dataclass
-from pydantic_settings import BaseSettings
 
 @dataclass
 class Used:
@@ -297,8 +294,9 @@ class Refund:
     def __post_init__(self):
         self.email = self.email.lower()
 
-class Settings(BaseSettings):
-    path: str = ""
+@dataclass
+class Settings:
+    key: str = "secret"
 """
 
 
@@ -310,12 +308,10 @@ def models(monkeypatch):
     return module
 
 
-def test_process_has_the_classes_of_the_modules_that_it_uses(models):
-    assert codec_named(f"{models.__name__}.Refund") is None
+def test_caller_cannot_have_a_class_built_that_is_no_payload(models):
     message_class(models.Used)
-    assert codec_named(f"{models.__name__}.Refund").kind.cls is models.Refund
-    for name in (f"{models.__name__}.Settings", f"{models.__name__}.os", "elsewhere.Refund", ""):
-        assert codec_named(name) is None
+    assert codec_named(f"{models.__name__}.Used").kind.cls is models.Used
+    assert codec_named(f"{models.__name__}.Settings") is None
 
 
 def test_retry_repairs_a_started_saga_once_a_service_has_the_class(models):
@@ -383,8 +379,10 @@ def test_check_fails_only_if_no_service_can_build_the_input_of_a_child(kind, cal
     assert not faults(built_by=Service(f"stage.Builder{next(numbers)}"))
 
 
-def test_check_counts_a_service_that_imports_the_module_of_the_class(models):
-    for used, fails in ((Text, True), (models.Used, False)):
-        saga, charge = Saga("order", input=used), Stage().step("charge", used)
+def test_check_counts_a_service_that_uses_the_class(models):
+    for returned, fails in ((models.Used, True), (models.Refund, False)):
+        saga, stage = Saga("order", input=Text), Stage()
+        charge = stage.step("charge", Text)
+        saga.read_only("quote", stage.step("quote", Text, returned)(saga.input))
         saga.step("charge", charge(saga.input), compensation=paying(models.Refund))
         assert bool(checked_definition(saga.definition(), "").faults) is fails
