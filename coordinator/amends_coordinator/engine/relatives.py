@@ -29,7 +29,7 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
 from amends_coordinator.definitions.catalog import DEFAULT_CAPACITY
 from amends_coordinator.definitions.errors import PayloadError, UnbuiltPayloadError
-from amends_coordinator.definitions.payloads.completion import Sender, may_change
+from amends_coordinator.definitions.payloads.completion import Sender, unbuilt_fields
 from amends_coordinator.definitions.payloads.notice import notice_of
 from amends_coordinator.definitions.payloads.repeats import sent_digest
 from amends_coordinator.engine.commands import parent_actor
@@ -147,12 +147,22 @@ class Relatives:
         if result.response is None or (compiled := await self._compiled(child)) is None:
             return result
         response, schema = result.response, compiled.schema
-        if compiled.output_type and may_change(kind := schema.message(compiled.output_type), response):
+        output_type = compiled.output_type or ""
+        unbuilt = unbuilt_fields(schema.message(output_type), response) if output_type else set()
+        if unbuilt and await self._parent_reads(child, unbuilt):  # Only such a parent waits for a service.
             with suppress(PayloadError):  # The child has committed. Whoever reads its whole output gets the error.
-                response = await self._build(child, "output", kind.full_name, response) or response
+                response = await self._build(child, "output", output_type, response) or response
         if len(child.input) <= ACCEPTED_LIMIT_BYTES and sent_digest(schema.message(compiled.input_type), child.input):
             response += MarkedPayload(accepted_request=child.input).SerializeToString()
         return dataclasses.replace(result, response=response)
+
+    async def _parent_reads(self, child: Saga, fields: set[str]) -> bool:
+        """Whether a binding or a condition of the parent reads one of these fields of the child's output."""
+        if child.links is None or (link := child.links.parent) is None or link.direction is not ACTION:
+            return False
+        parent = await self._context.ledger.load_steps(link.saga_id, ())
+        compiled = None if parent is None else await self._compiled(parent.saga)
+        return compiled is not None and any(path[0].name in fields for path in compiled.response_reads(link.step))
 
     async def build_request(self, saga: Saga, step: StepName) -> bytes | None:
         with suppress(*_TEMPORARY, BuilderUnavailableError, PayloadError):

@@ -92,14 +92,18 @@ def complete(
     return completion.gaps
 
 
-def may_change(kind: Descriptor, value: bytes) -> bool:
-    """Whether the constructor of a payload's class could change or add a field. Not if the payload is invalid."""
+def unbuilt_fields(kind: Descriptor, value: bytes) -> set[str]:
+    """Return the top-level fields that a payload's constructor could change or add, or none if it is invalid."""
     try:
         gaps = complete(message_class(kind).FromString(value), "", sender=Sender.PYTHON, constrained=False)
     except (DecodeError, PayloadError):
-        return False
-    rules = ((each.need, field_rule(each.path[-1]) or PayloadField()) for each in gaps)
-    return any(need is not Need.RUN_VALIDATOR or rule.validator == rule.VALIDATOR_CHANGES for need, rule in rules)
+        return set()
+    return {
+        each.path[0].name
+        for each in gaps
+        if each.need is not Need.RUN_VALIDATOR
+        or (field_rule(each.path[-1]) or PayloadField()).validator == PayloadField.VALIDATOR_CHANGES
+    }
 
 
 def template_gaps(literals: Any, bound: Collection[str], path: Path = ()) -> Iterator[Gap]:

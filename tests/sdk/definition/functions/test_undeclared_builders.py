@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Annotated, TypedDict
 from uuid import UUID, uuid4
 
+import grpc
 import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, field_validator
@@ -17,6 +18,7 @@ from pydantic import AfterValidator, BaseModel, field_validator
 from amends import CoordinatorUnavailableError, Rejected, Retry, Saga, Service, is_one_of, method, nested
 from amends._definition.builders import codec_named
 from amends._definition.payloads import derive, message_class
+from amends._shared.builders import ANY_BUILDER_RPC
 from amends.cli.commands.check import checked_definition
 from amends.testing import Rehearsal, run
 from definitions_test.v1.lodging_pb2 import PayRequest, PayResponse
@@ -215,6 +217,46 @@ def test_parent_reads_the_built_output_of_its_child():
     saga.retriable("keep", stage.step("keep", Stamped).bind(Stamped)(email="", at=found.at))
     assert state(stage.play(saga, Text(ANN))) == "COMMITTED"
     assert emails(stage) == [LOWER]
+
+
+def test_step_that_gets_the_whole_output_of_a_child_runs_its_validators():
+    stage, child, saga = Stage(), Saga("child", input=Text, output=Stamped), Saga("parent", input=Text)
+    child.read_only("look", stage.step("look", Text)(child.input))
+    child.output(Stamped)(email=child.input.email)
+    step = saga.step("child", child(saga.input), compensation=stage.step("undo", Stamped))
+    saga.pivot("send", stage.step("send", Stamped, result=decline)(step.response))
+    assert state(stage.play(saga, Text(ANN))) == "COMPENSATED"
+    assert emails(stage) == emails(stage, "undo") == [LOWER]
+
+
+@dataclass
+class Receipt:
+    email: str
+    at: datetime = field(default_factory=lambda: datetime.now(UTC))
+
+
+@pytest.mark.parametrize(("reads_time", "expected"), [(False, "COMMITTED"), (True, "RUNNING")])
+def test_parent_waits_for_a_builder_only_if_it_reads_an_unbuilt_field(reads_time, expected):
+    stage, child, saga = Stage(), Saga("child", input=Text, output=Receipt), Saga("parent", input=Text)
+    child.read_only("look", stage.step("look", Text)(child.input))
+    child.output(Receipt)(email=child.input.email)
+    found = saga.read_only("child", child(saga.input)).response
+    send = stage.step("send", Stamped).bind(Stamped)
+    saga.pivot("send", send(email=found.email, at=found.at if reads_time else datetime(2030, 1, 1, tzinfo=UTC)))
+
+    class BuilderDown(grpc.aio.ServerInterceptor):
+        async def intercept_service(self, continuation, details):
+            if details.method.endswith(ANY_BUILDER_RPC):
+                raise ConnectionError
+            return await continuation(details)
+
+    async def scenario():
+        async with Rehearsal({"stage": [stage.service]}, interceptors={"stage": [BuilderDown()]}) as rehearsal:
+            await rehearsal.client.start(saga, Text(ANN), saga_id="s")
+            await asyncio.sleep(60)
+            return await rehearsal.client.get("s")
+
+    assert state(run(scenario)) == expected
 
 
 @dataclass
