@@ -59,12 +59,10 @@ async def listed(ledger, wanted, limit=3):
             return found
 
 
-@pytest.fixture(params=["by id", "too many ids"], autouse=True)
-def plan(request, monkeypatch):
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch):
     monkeypatch.setattr(listing, "FIRST_SLICE", 2)
     monkeypatch.setattr(listing, "MAX_VISITS", 9)
-    if request.param == "too many ids":
-        monkeypatch.setattr(listing, "MAX_IN_FAMILY", 0)
 
 
 async def test_each_saga_is_listed_under_its_own_parent_even_if_purged(ledger):

@@ -68,7 +68,6 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "owed": (wanted.compensations_owed, {}),
         "updated": (wanted.updated.is_bounded, _ends(wanted.updated, "of")),
         "stalled": (since is not None, {"of_stalled_since": since}),
-        "parent": (wanted.parent_id is not None, _of_parent(wanted.parent_id or "")),
         "without_parent": (wanted.without_parent, {"of_any_parent": _HAS_PARENT}),
     }
     found = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
@@ -85,7 +84,9 @@ def window(wanted: SagaFilter) -> Values:
 
 
 def plans(wanted: SagaFilter) -> list[QueryPlan]:
-    """Return the candidate plans, except those of `window_plan` and `family_scan`."""
+    """Return the candidate plans, except that of `window_plan`."""
+    if wanted.parent_id is not None:
+        return [QueryPlan((_family_scan(wanted.parent_id),))]
     states = sorted(wanted.possible_states)
     own: list[QueryPlan] = []
     if wanted.attention_required:
@@ -113,15 +114,11 @@ def window_plan(wanted: SagaFilter) -> QueryPlan:
     return replace(_by_state(sorted(wanted.possible_states), scan), is_window=True)
 
 
-def family_scan(parent_id: SagaId) -> IndexScan:
+def _family_scan(parent_id: SagaId) -> IndexScan:
     """Return the scan that finds a saga's children among the ids that could be derived from its id."""
     prefix = derived_prefix(parent_id)
-    values = {"family_first": prefix, "family_end": f"{prefix}\x7f", **_of_parent(parent_id)}
-    return IndexScan(index=BY_ID, values=values, covers=frozenset({"parent"}))
-
-
-def _of_parent(parent_id: str) -> Values:
-    return {"of_parent": f'{_HAS_PARENT}{parent_id}"'}
+    values = {"family_first": prefix, "family_end": f"{prefix}\x7f", "of_parent": f'{_HAS_PARENT}{parent_id}"'}
+    return IndexScan(index=BY_ID, values=values, covers=frozenset())
 
 
 def _by_state(states: Sequence[SagaState], scan: Callable[[SagaState], IndexScan]) -> QueryPlan:

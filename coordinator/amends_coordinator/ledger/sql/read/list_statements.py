@@ -136,18 +136,8 @@ def filtered_rows(
 @lru_cache(1)
 def written_count() -> Select[*tuple[Any, ...]]:
     """Count the sagas in a final state that were updated in a time range, up to `most`."""
-    return _count("ix_saga_updated", _settled, _written)
-
-
-@lru_cache(1)
-def family_count() -> Select[*tuple[Any, ...]]:
-    """Count the sagas in a range of ids, up to `most`."""
-    return _count(BY_ID, _in_family)
-
-
-def _count(index: str, *where: ColumnElement[bool]) -> Select[*tuple[Any, ...]]:
-    found = select(_saga.c.id).where(*where).limit(bindparam("most", type_=Integer()))
-    hinted = found.with_hint(_saga, f"INDEXED BY {index}", "sqlite")
+    found = select(_saga.c.id).where(_settled, _written).limit(bindparam("most", type_=Integer()))
+    hinted = found.with_hint(_saga, "INDEXED BY ix_saga_updated", "sqlite")
     return select(func.count()).select_from(hinted.subquery())
 
 
@@ -193,7 +183,6 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "attention": lambda row: row.attention_required,
     "unproven": lambda row: row.unproven,
     "owed": lambda row: row.compensations_owed > 0,
-    "parent": lambda row: _links_begin(row, "of_parent"),
     "without_parent": lambda row: ~_links_begin(row, "of_any_parent"),
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
     "stalled": lambda row: and_(

@@ -15,7 +15,7 @@ depends on the size of the family. Sagas without a parent are found by skipping 
 from __future__ import annotations
 
 import heapq
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.ledger.sql.decode import NO_TIME_CHECK
@@ -24,9 +24,9 @@ from amends_coordinator.ledger.sql.read import index_scans, list_statements
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from sqlalchemy import Connection, Select
+    from sqlalchemy import Connection
 
-    from amends_coordinator.ledger.sql.read.index_scans import Condition, IndexScan, QueryPlan, Values
+    from amends_coordinator.ledger.sql.read.index_scans import Condition, IndexScan, QueryPlan
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
 PROBE = 1_000
@@ -34,9 +34,6 @@ PROBE = 1_000
 
 MAX_IN_WINDOW = 10_000
 """The maximum number of rows sorted for a filter on update time."""
-
-MAX_IN_FAMILY = 150_000
-"""The maximum number of ids scanned for a saga's children. A family has at most 100,000 descendants, plus retries."""
 
 SHORT_SLICE = 20
 """The minimum slice of a scan whose rows all match. It is small because other scans may fill the page."""
@@ -102,7 +99,9 @@ class _PageSearch:
         self._visits_left = MAX_VISITS
 
     def page(self, bounds: _Bounds) -> Found:
-        plans = self._plans()
+        plans = index_scans.plans(self._wanted)
+        if "updated" in self._conditions and self._wanted.parent_id is None and self._is_window_narrow():
+            plans.append(index_scans.window_plan(self._wanted))
         plan = plans[0] if len(plans) == 1 else self._complete(plans, bounds)
         if plan is None:
             start = self._start(plans, bounds)
@@ -113,18 +112,6 @@ class _PageSearch:
         others = [each for each in plans if each is not plan]
         size = min(self._limit + 1, max(SHORT_SLICE, 2 * self._limit // len(plan.scans)))
         return self._merged([self._hits(scan, bounds, size, others) for scan in plan.scans])
-
-    def _plans(self) -> list[QueryPlan]:
-        """Return the candidate plans. One that needs a sort is a candidate only if it has few enough rows."""
-        wanted = self._wanted
-        if wanted.parent_id is not None:
-            family = index_scans.family_scan(wanted.parent_id)
-            if self._has_at_most(MAX_IN_FAMILY, list_statements.family_count(), family.values):
-                return [index_scans.QueryPlan((family,))]
-        plans, window = index_scans.plans(wanted), index_scans.window(wanted)
-        if wanted.updated.is_bounded and self._has_at_most(MAX_IN_WINDOW, list_statements.written_count(), window):
-            plans.append(index_scans.window_plan(wanted))
-        return plans
 
     def _complete(self, plans: Sequence[QueryPlan], bounds: _Bounds) -> QueryPlan | None:
         """Return a plan that covers every condition, which makes probing unnecessary.
@@ -157,9 +144,11 @@ class _PageSearch:
             found.append(hit.position)
         return Found(found, None)
 
-    def _has_at_most(self, most: int, statement: Select[*tuple[Any, ...]], values: Values) -> bool:
-        count: int = self._connection.execute(statement, {**values, "most": most + 1}).scalar_one()
-        return count <= most
+    def _is_window_narrow(self) -> bool:
+        """Return whether the sagas updated in the requested time range are few enough to sort."""
+        values = {**index_scans.window(self._wanted), "most": MAX_IN_WINDOW + 1}
+        count: int = self._connection.execute(list_statements.written_count(), values).scalar_one()
+        return count <= MAX_IN_WINDOW
 
     def _start(self, plans: Sequence[QueryPlan], bounds: _Bounds) -> Position | None:
         """Return the newest position that all plans reach, or None if one of them is empty."""
