@@ -33,7 +33,7 @@ from amends_coordinator.core.model.plan import (
     UnreadableResponseError,
 )
 from amends_coordinator.core.model.saga import Intent, Saga
-from amends_coordinator.core.model.states import ACTION, StepKind
+from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.entry import EntryChecks
 from amends_coordinator.definitions.bindings.flow import as_binding
@@ -96,16 +96,16 @@ class _DryRun:
     def __init__(self, limits: SizeLimits) -> None:
         self.found: list[Violation] = []
         self._limits, self._catalog, self._now = limits, Catalog(), Instant(time.time_ns() // 1_000)
-        self._lengths_us: dict[object, int] = {}
+        self._checked: set[object] = set()
 
-    def saga(self, definition: pb.SagaDefinition, value: bytes, unknown: _Names, room: int | None, at: str) -> int:
-        """Check a saga, and return how long it surely sleeps before its pivot. `core.children` explains `room`.
+    def saga(self, definition: pb.SagaDefinition, value: bytes, unknown: _Names, room: int | None, at: str) -> None:
+        """Check a saga, once for each input. `core.children` explains `room`.
 
         Raises:
             PayloadError: The saga cannot start.
         """
-        if (key := (definition.version, value, unknown, room)) in self._lengths_us:
-            return self._lengths_us[key]
+        if (key := (definition.version, value, unknown, room)) in self._checked:
+            return
         compiled, now = self._catalog.compiled(as_stored(definition)), self._now
         kind = compiled.schema.message(definition.input_type)
         times: dict[str, Any] = dict.fromkeys(("created_time", "updated_time", "progress_time", "deadline_time"), now)
@@ -120,7 +120,7 @@ class _DryRun:
                 ends_us[step.name] = begin_us = max((ends_us[name] for name in step.after), default=0)
                 with self.reporting(place := f"{at}{group}[{index}]"):
                     ends_us[step.name] += self._step(state, step, room, begin_us, place)
-        return self._lengths_us.setdefault(key, max(ends_us.values(), default=0))
+        self._checked.add(key)
 
     def _step(self, state: _State, step: pb.Step, room: int, begin_us: int, at: str) -> int:
         """Check a step that begins no earlier than `begin_us`, and return how long it surely sleeps."""
@@ -136,30 +136,27 @@ class _DryRun:
             raise PayloadError(f"the list has {count} items, and step {step.name} takes at most {limit}")
         if runs is False or count == 0:
             return 0
-        length_us = self._calls(state, step, room // (count or 1), at)
-        if isinstance(sleep := planned.form, SleepPlan):
-            length_us = sleep.duration_us
-            if sleep.read_us is not None and state.knows(as_binding(time_source(step))):
-                length_us = max(0, sleep.read_us(payloads) - (self._now + begin_us if sleep.is_until else 0))
+        self._calls(state, step, room // (count or 1), at)
+        if not isinstance(sleep := planned.form, SleepPlan):
+            return 0
+        length_us = sleep.duration_us
+        if sleep.read_us is not None and state.knows(as_binding(time_source(step))):
+            length_us = max(0, sleep.read_us(payloads) - (self._now + begin_us if sleep.is_until else 0))
         if planned.reads_time and length_us >= LONGEST_SLEEP_US:
             raise PayloadError(f"step {step.name} would sleep beyond the limit of 366 days")
-        if planned.kind is StepKind.PIVOT or plan.is_forward_only(planned.name):
+        if plan.is_forward_only(planned.name):
             return 0  # The timeout no longer rolls the saga back.
-        is_sure = runs and (count or not step.HasField("for_each"))
-        if length_us + (begin_us if is_sure and not plan.has_default_timeout else 0) >= plan.timeout_us:
+        if length_us + (begin_us if runs and not plan.has_default_timeout else 0) >= plan.timeout_us:
             timeout = readable(plan.timeout_us)
             raise PayloadError(f"step {step.name} would sleep beyond the timeout of {plan.name} ({timeout})")
-        return length_us if is_sure else 0
+        return length_us if runs else 0
 
-    def _calls(self, state: _State, step: pb.Step, room: int, at: str) -> int:
-        """Check a step's calls, and return how long the child of its action surely sleeps."""
-        lengths_us: dict[Direction, int] = {}
+    def _calls(self, state: _State, step: pb.Step, room: int, at: str) -> None:
         for direction, call in calls_of(step):
             with self.reporting(place := f"{at}.{direction.lower()}"):
                 request, unknown = self._request(state, step, direction, call)
                 if call.HasField("saga"):
-                    lengths_us[direction] = self.saga(call.saga, request, unknown, room, f"{place}.saga.")
-        return lengths_us.get(ACTION, 0)
+                    self.saga(call.saga, request, unknown, room, f"{place}.saga.")
 
     def _request(self, state: _State, step: pb.Step, direction: Direction, call: pb.Call) -> tuple[bytes, _Names]:
         """Build and check what is known of a request. Return it with the names of its unknown fields."""

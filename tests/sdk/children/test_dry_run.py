@@ -82,13 +82,12 @@ def saga_with(add, name="child", **options):
     return saga
 
 
-def parent_of(add, timeout=None, reads=False, **literals):
+def parent_of(add, timeout=None, **literals):
     """The request mixes literals with a field that only a run knows."""
     child = saga_with(add)
 
     def call(saga):
-        add_step = saga.read_only if reads else saga.pivot
-        add_step("child", child.bind(Job)(**{"name": saga.input.name, **literals}))
+        saga.pivot("child", child.bind(Job)(**{"name": saga.input.name, **literals}))
 
     return saga_with(call, "parent", timeout=timeout)
 
@@ -192,7 +191,6 @@ def works(saga):
 REFUSED = {
     "long sleep": (lambda: parent_of(sleeps, delay=2 * HOUR), "steps[0].action.saga.steps[0]: ", "timeout of child"),
     "sleeps in a row": (lambda: parent_of(sleeps_twice, delay=30 * MINUTE), "step rest", "timeout of child"),
-    "parent's timeout": (lambda: parent_of(sleeps, 10 * MINUTE, reads=True, delay=30 * MINUTE), "timeout of parent"),
     "sleep after the pivot": (lambda: parent_of(sleeps_after_pivot, delay=400 * DAY), "366 days"),
     "distant date": (lambda: parent_of(sleeps_until, until=datetime(2200, 1, 1, tzinfo=UTC)), "would sleep beyond"),
     "no length": (lambda: parent_of(sleeps, delay=None), "input.delay is not set"),
