@@ -352,12 +352,16 @@ async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
     assert timedelta() <= rehearsal.now - began - DAY < MINUTE
 
 
-def test_a_rehearsal_says_why_it_skipped_a_sleep(caplog):
+@pytest.mark.parametrize("year", [2030, 2100])
+def test_a_rehearsal_says_why_it_skipped_a_sleep(caplog, year):
     @rehearsed
     async def scenario(rehearsal, depot):
-        await rehearsal.run(reminder, Reminder(datetime(2030, 1, 1, tzinfo=UTC), MINUTE), saga_id="real")
-        await rehearsal.run(reminder, Reminder(rehearsal.now + MINUTE, MINUTE), saga_id="virtual")
+        await rehearsal.run(reminder, Reminder(datetime(year, 1, 1, 0, 1, tzinfo=UTC), MINUTE))
 
     scenario()
-    (warning,) = (each.getMessage() for each in caplog.records if each.name == "amends.testing")
-    assert warning.startswith("step 'until_due' of saga 'real' did not sleep, because its time is before 1 January")
+    warnings = [each.getMessage() for each in caplog.records if each.name == "amends.testing"]
+    assert len(warnings) == (year < 2100)
+    for warning in warnings:
+        assert warning.startswith(
+            "step 'until_due' of saga 'reminder' did not sleep, because its time is before 1 January"
+        )

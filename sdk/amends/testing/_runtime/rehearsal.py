@@ -190,17 +190,17 @@ class Rehearsal:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._close()
-        for name, saga_id, step in sleeps_ending_before(self._store, _BEGIN_INSTANT):
-            self._warn(_SKIPPED_SLEEP % (step, name), logged=_SKIPPED_SLEEP % (step, saga_id))
+        for name, step in sleeps_ending_before(self._store, _BEGIN_INSTANT):
+            self._warn(_SKIPPED_SLEEP % (step, name))
         failures = [str(entry.what) for entry in self.journal if isinstance(entry.what, CoordinatorFailed)]
         if failures and error is None:
             raise CoordinatorFailedError("\n".join((*failures, self.timeline())))
 
-    def _warn(self, text: str, *, logged: str = "") -> None:
-        """A matrix merges the equal warnings of its cases, so only the `logged` text may have a saga's id."""
+    def _warn(self, text: str) -> None:
+        """A matrix merges the equal warnings of its cases, so `text` must not have a saga's id."""
         if text not in self.warnings:
             self.warnings.append(text)
-            _log.warning(logged or text)
+            _log.warning(text)
 
     async def _close(self) -> None:
         await self.client.close()
