@@ -373,6 +373,23 @@ def test_retry_repairs_a_started_saga_once_a_service_has_the_class(models):
     assert emails(stage) == [LOWER]
 
 
+def test_parent_reads_the_bound_output_if_no_service_has_its_class(models):
+    stage, child, saga = Stage(), Saga("child", input=Text, output=models.Refund), Saga("parent", input=Text)
+    child.sleep("rest", timedelta(minutes=1))
+    child.read_only("look", stage.step("look", Text)(child.input))
+    child.output(models.Refund)(email=child.input.email)
+    found = saga.read_only("child", child(saga.input)).response
+    saga.pivot("send", stage.step("send", Text)(Text(found.email)))
+
+    async def scenario():
+        async with Rehearsal({"stage": [stage.service]}) as rehearsal:
+            await rehearsal.client.start(saga, Text(ANN), saga_id="s")
+            del derive._codecs[models.Refund]  # as in a process that imports neither the saga nor the class
+            return await rehearsal.settled("s")
+
+    assert (state(run(scenario)), emails(stage)) == ("COMMITTED", [ANN])
+
+
 def test_start_waits_for_a_service_that_is_down_and_uses_another_that_is_up(monkeypatch):
     monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", timedelta(seconds=10))
     down, up = Stage(), Stage()
