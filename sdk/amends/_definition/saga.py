@@ -92,10 +92,12 @@ class _Detached:
 
     def __get__(self, saga: Saga[In, Any] | None, owner: type, /) -> ChildCalls[In, None]:
         if saga is None:
-            return cast("ChildCalls[In, None]", self)
+            return cast("ChildCalls[In, None]", self._unbound)
         return ChildCalls(cast("Child", saga.method.child)._replace(detached=True))
 
-    def __call__(self, saga: Saga[In, Any], request: In, /) -> Call[In, None]:
+    @staticmethod
+    def _unbound(saga: Saga[In, Any], request: In, /) -> Call[In, None]:
+        """Describe a call that only starts this saga, for a `retriable` or `on_compensated` step."""
         return saga.detached(request)
 
 
