@@ -204,6 +204,8 @@ class Sweeper:
         return head._replace(participant=service) in heads
 
     async def _adopt(self, stored: StoredSaga) -> None:
+        if self._supervisor.is_inserting(stored.saga.id):
+            return  # The claim has overtaken the insert's reply, and the inserting task is about to drive the saga.
         try:
             await self._supervisor.adopt(stored)
         except UnreadableSagaError as error:
