@@ -148,7 +148,7 @@ class Relatives:
             return result
         response, schema = result.response, compiled.schema
         output_type = compiled.output_type or ""
-        unbuilt = unbuilt_fields(schema.message(output_type), response) if output_type else set()
+        unbuilt = unbuilt_fields(schema.message(output_type), response) if output_type else set[str]()
         if unbuilt and await self._parent_reads(child, unbuilt):  # Only such a parent waits for a service.
             with suppress(PayloadError):  # The child has committed. Whoever reads its whole output gets the error.
                 response = await self._build(child, "output", output_type, response) or response
