@@ -1,6 +1,6 @@
 """Finds the children that could never start, because no service can run the constructor of their input.
 
-Only `amends check` reports them. Registration cannot know which further classes the process of a service has.
+Only the CLI reports them. The coordinator cannot know which further classes the process of a service has.
 """
 
 from __future__ import annotations
