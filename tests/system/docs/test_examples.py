@@ -58,7 +58,7 @@ def test_trip_saga_type_checks_and_runs(terminal):
 
 
 def test_participant_servers_register_serve_and_deregister(terminal):
-    terminal.copy(GUIDES / "defining-sagas.md", GUIDES / "participants.md", GUIDES / "remote-participants.md")
+    terminal.copy(GUIDES / "participants.md", GUIDES / "remote-participants.md")
     terminal.environment["POD_IP"] = "localhost"
     terminal.run("amends generate travel.proto")
     terminal.serve("amends dev")
