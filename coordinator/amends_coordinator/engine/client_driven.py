@@ -7,6 +7,11 @@ A request never waits for room in the memory budget, because the sagas that fill
 load only a few large sagas at once, and one that does not fit leaves again once its request is stored. Its next call
 then waits in the ledger like that of a declared saga, which suspends the idle timeout. A heartbeat needs only an
 outline.
+
+Commits and reports load their sagas ahead of steps. A request that has waited for `BUSY_TIMEOUT_S` gets `SAGA_BUSY`.
+While large sagas exceed the budget, a further large step of a saga that must leave memory gets `SAGA_BUSY` for up to
+`LONGEST_DEFERRAL_S`, and is then stored. Its call waits until the saga's calls in flight have ended. Until then, only
+the limit per saga bounds that saga's memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""The parts of a claim that all adapters share: which due sagas it takes, and how it resumes paused ones."""
+"""The parts of a claim that all adapters share: which due sagas it takes, and how it resumes paused ones.
+
+A claim measures sagas before it loads them, and loads a few megabytes at a time. The SQL ledger lists a large saga that
+does not fit in `amends_large_saga`, so that later claims reach the small sagas behind it quickly.
+
+After a restore, `amends_paused_saga` lists the sagas that no node may claim. Once the operator releases the hold, each
+claim takes a batch of them, moves their timers with `core.restore`, and deletes their rows from that table.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ Sent all at once, they would expire in the coordinator's accept queue, and their
 limit on calls in flight does not work, because a long poll lasts as long as its saga. So the window counts only the
 requests that the coordinator may not have accepted yet. A gRPC server accepts calls in order, so the response to a
 health check confirms every request that was sent before it on its connection.
+
+The window holds `WINDOW_SIZE` requests, and up to `MAX_GROWTH` times as many while the coordinator answers quickly.
+Requests of running sagas go before new sagas. A heartbeat skips the window if its interval is below `call_timeout`.
 """
 
 from __future__ import annotations

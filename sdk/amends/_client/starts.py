@@ -8,6 +8,9 @@ step's descriptors only once.
 A request uses a unary call if it is too large or a retry, the stream is full or silent or was opened with other
 credentials, or the server does not support it. So does a start with baggage. A client-driven request also moves to a
 unary call if its stream breaks or stays silent, which is safe because every such request is idempotent.
+
+Silence covers a proxy's idle timeout and a frozen node: behind a load balancer, a stream stays on one backend. The
+starts of a broken stream are retried with the same saga ids. Heartbeats and aborts are always unary.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ order. Subclasses supply the messages.
 
 A proxy treats a stream as one request whose body never ends. The client therefore sends empty frames while it waits, so
 that no body timeout expires, and stays below the usual limit on a body's size.
+
+The client closes a stream after one to two times `IDLE_TIMEOUT_S` without a request.
 """
 
 from __future__ import annotations

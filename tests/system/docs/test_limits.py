@@ -2,7 +2,6 @@
 
 import re
 
-from amends._client import transport
 from amends._operator import bulk
 from amends._shared import batching, metadata, waits
 from amends._shared.payloads import json as payload_json
@@ -12,8 +11,7 @@ from amends_coordinator.core.model import client, plan, saga
 from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
 from amends_coordinator.definitions.validation import counts, durations, flow, step_order
-from amends_coordinator.engine import client_driven
-from amends_coordinator.engine.memory import responses, size_limits
+from amends_coordinator.engine.memory import size_limits
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api import (
     errors,
@@ -26,7 +24,6 @@ from amends_coordinator.grpc_api import (
 )
 from amends_coordinator.grpc_api.servicers import operator_service, static_requests, statistics
 from amends_coordinator.settings import Settings
-from amends_coordinator.sizes import LARGE_BYTES
 from tests.support.docs.pages import DOCS
 
 PAGE = (DOCS / "reference" / "limits.md").read_text("utf-8")
@@ -95,29 +92,6 @@ def test_large_reads_have_the_limits_of_the_code():
         message_budget.CAPACITY_BYTES,
         message_budget.LONGEST_SEND_S,
         read_queue.QUEUED_READS_BYTES,
-    ]
-
-
-def test_large_messages_have_the_limits_of_the_code():
-    page = (DOCS / "internals" / "architecture.md").read_text("utf-8")
-    section = page.partition("## Many large messages at once\n")[2]
-    assert numbers(re.search(r"(^\|.*\n)+", section, re.MULTILINE)[0]) == [
-        message_budget.SMALL_BYTES,
-        message_budget.REQUEST_CAPACITY_BYTES,
-        message_budget.LONGEST_STORE_S,
-        message_budget.READ_COUNT,
-        message_budget.LONGEST_READ_S,
-        message_budget.UNREAD_COUNT,
-        message_budget.SMALL_BYTES,
-        message_budget.CAPACITY_BYTES,
-        transport.LARGE_INPUT_BYTES,
-        transport.LARGE_START_COUNT,
-        LARGE_BYTES,
-        responses.LEAST_CALL_COUNT,
-        responses.UNANSWERED_ITEM_COUNT,
-        LARGE_BYTES,
-        client_driven.BUSY_TIMEOUT_S,
-        client_driven.LONGEST_DEFERRAL_S,
     ]
 
 

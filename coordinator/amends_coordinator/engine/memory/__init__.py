@@ -17,4 +17,7 @@ A `StartSaga` request with a large input meets these limits, in this order:
 
 Steps 1, 3 and 4 each derive their own limit from `AMENDS_MAX_RUNNING_BYTES`, so that setting is not a node's total.
 Caches add to it too. `amends_coordinator.sizes` has their ceilings and the estimate of a saga's size.
+
+Waiting has a cost. A saga that waits in the ledger is written and loaded once more per step, which doubles the CPU time
+of a large step.
 """

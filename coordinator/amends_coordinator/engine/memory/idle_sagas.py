@@ -2,6 +2,9 @@
 
 Keeping a saga saves a ledger read of all its steps. It is never needed for correctness: a saga that has left is loaded
 by its next request, or by the sweeper when it is due.
+
+A kept saga never misses a change at another node. Every write checks the saga's version, and so does an answer that
+needs no write.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 gRPC reads a response as soon as it arrives, so only the number of calls can limit that memory. A method's recent
 responses predict its next ones. Each method has its own limit at each participant, so one that hangs delays no other.
+
+A method with large responses gets `LEAST_CALL_COUNT` calls at once, or more if their responses fit in a third of
+`AMENDS_MAX_RUNNING_BYTES`. Its other calls wait in their line.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The registry of a coordinator inside an application."""
+"""The registry of a coordinator inside an application.
+
+An embedded node keeps its own participant in memory, and records its application's name and services in its node row.
+It joins only beside nodes of the same application. It takes over a saga that waits for a service, method or field which
+the owner's version lacks.
+"""
 
 from __future__ import annotations
 

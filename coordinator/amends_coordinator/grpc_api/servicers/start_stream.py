@@ -10,6 +10,9 @@ that sent them and a digest that this node computed, so no caller can read or re
 transfer: the step is validated and authorized as if the request held the descriptors.
 
 A stream ends when the client disconnects, or when all responses are sent after a half-close or during shutdown.
+
+The response to a client-driven request is lean: an intent has its state and response, but no request, attempts or
+times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Handles `StartSaga` for both the unary RPC and the start stream."""
+"""Handles `StartSaga` for both the unary RPC and the start stream.
+
+Starts with a large input may wait for their sagas only while those inputs total `message_budget.CAPACITY_BYTES`. A
+further one returns as soon as its saga is stored, and the client continues with `WaitSaga`.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,8 @@ after its standby was promoted.
 A query therefore returns only after the writer has committed on the same server, later than the query's snapshot. The
 standby receives the log in order, so it then has every row of the snapshot. It also was still a standby, so no other
 server had newer rows (S11). The commit runs while the query does, and many queries share it.
+
+On PostgreSQL, a query that is still running one lease after it was queued is interrupted, and its client retries.
 """
 
 from __future__ import annotations
