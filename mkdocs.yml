@@ -107,6 +107,8 @@ nav:
       - reference/settings.md
       - reference/limits.md
       - reference/telemetry.md
+      - reference/log-events.md
+      - reference/headers.md
       - reference/participant-protocol.md
       - reference/barrier-protocol.md
       - reference/fault-matrix.md

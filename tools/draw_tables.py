@@ -16,6 +16,7 @@ from datetime import timedelta
 from enum import Enum
 from itertools import pairwise
 from pathlib import Path
+from types import ModuleType
 from typing import TypeVar
 from unittest.mock import Mock
 
@@ -26,6 +27,8 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from amends import Saga, barrier
+from amends._shared import headers
+from amends.outbox import RelayOptions
 from amends.testing._matrix.cases import cases_of
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.transitions import INTENT_TRANSITIONS, SAGA_TRANSITIONS
@@ -87,17 +90,54 @@ def reasons() -> str:
     return table(("Reason", "Status", "Meaning"), rows)
 
 
-def settings() -> str:
-    """List each setting with its default and the docstring below its field."""
-    (definition,) = ast.parse(inspect.getsource(Settings)).body
-    assert isinstance(definition, ast.ClassDef)
-    docstrings: dict[str, str] = {}
-    for pair in pairwise(definition.body):
+def attribute_docstrings(source: str) -> dict[str, str]:
+    """Return the docstring below each assignment of a module or a class, joined into one line."""
+    body = ast.parse(source).body
+    found: dict[str, str] = {}
+    for pair in pairwise(body[0].body if isinstance(body[0], ast.ClassDef) else body):
         match pair:
-            case ast.AnnAssign(target=ast.Name(name)), ast.Expr(value=ast.Constant(str(text))):
-                docstrings[name] = " ".join(text.split())
+            case (
+                ast.AnnAssign(target=ast.Name(name)) | ast.Assign(targets=[ast.Name(name)]),
+                ast.Expr(value=ast.Constant(str(text))),
+            ):
+                found[name] = " ".join(text.split())
             case _:
                 pass
+    return found
+
+
+def constants(module: ModuleType, comment: str) -> dict[str, str]:
+    """Return the value and the docstring of each constant below a comment. Every one must have a docstring."""
+    source = inspect.getsource(module)
+    group = source[source.index(comment) :].partition("\n\n")[0]
+    docstrings = attribute_docstrings(group)
+    return {getattr(module, name): docstrings[name] for name in re.findall(r"^(\w+) =", group, re.MULTILINE)}
+
+
+def header_table(title: str, comment: str) -> str:
+    return table((title, "Value"), ((f"`{name}`", text) for name, text in constants(headers, comment).items()))
+
+
+def log_events() -> str:
+    events = ((event, *text.split(": ", 1)) for event, text in constants(names, "# ---- events").items())
+    return table(
+        ("`event`", "Level", "Meaning"), ((f"`{event}`", level.lower(), text) for event, level, text in events)
+    )
+
+
+def relay_options() -> str:
+    docstrings = attribute_docstrings(inspect.getsource(RelayOptions))
+    defaults = {name: getattr(RelayOptions(), name) for name in docstrings}
+    shown = {
+        name: f"{value.total_seconds():g} s" if isinstance(value, timedelta) else f"{value:,}"
+        for name, value in defaults.items()
+    }
+    return table(("Field", "Default", "Meaning"), ((f"`{name}`", shown[name], docstrings[name]) for name in shown))
+
+
+def settings() -> str:
+    """List each setting with its default and the docstring below its field."""
+    docstrings = attribute_docstrings(inspect.getsource(Settings))
     rows = (
         (
             f"`{PREFIX}{name.upper()}`",
@@ -173,6 +213,11 @@ GENERATORS: Mapping[str, Callable[[], str]] = {
     "methods": methods,
     "reasons": reasons,
     "settings": settings,
+    "relay-options": relay_options,
+    "call-headers": lambda: header_table("Header", "# From the coordinator to a participant"),
+    "trailers": lambda: header_table("Trailer", "# Trailers"),
+    "client-headers": lambda: header_table("Header", "# From a client to the coordinator"),
+    "log-events": log_events,
     "metrics": metrics,
     "faults": faults,
     "saga-states": lambda: state_diagram(SAGA_TRANSITIONS, "RUNNING"),

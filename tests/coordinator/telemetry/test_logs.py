@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import errno
-import inspect
 import io
 import json
 import logging
-import re
 from typing import TYPE_CHECKING
 
 import pytest
@@ -17,10 +15,8 @@ from msgspec.structs import replace
 from amends._connection.poller import hide_spurious_wakeups
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.logs import LogTelemetry, configure
 from tests.support.api.samples import NOW, compiled_errand, failed_saga
-from tests.support.processes import CHECKOUT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -101,14 +97,6 @@ def test_outage_is_logged_once(out: io.StringIO) -> None:
     telemetry.ledger_available()
     assert [line["event"] for line in lines(out)] == ["ledger unavailable", "ledger is back"]
     assert [line.get("message") for line in lines(out)] == [None, "ledger connection restored"]
-
-
-def test_reference_lists_every_event() -> None:
-    section = inspect.getsource(names).partition("# ---- events")[2].partition("\n\n")[0]
-    events = re.findall(r'= "(.*)"', section)
-    page = (CHECKOUT / "docs/reference/telemetry.md").read_text()
-    assert len(events) > 30
-    assert [each for each in events if f"| `{each}` |" not in page] == []
 
 
 def test_library_warnings_use_the_same_format(out: io.StringIO) -> None:
