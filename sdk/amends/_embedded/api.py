@@ -53,16 +53,36 @@ async def embedded(
         async with amends.embedded("sqlite:///sagas.db", services=[hotels]) as client:
             outcome = await client.run(trip, Trip("Rome"))
 
-    Entering creates or upgrades the ledger and resumes its sagas. Leaving waits for the calls in flight. Unfinished
-    sagas continue at another worker, or after the next start. It needs the `coordinator` extra and opens no TCP port.
+    Entering creates or upgrades the ledger and resumes its sagas. The ledger holds their definitions, so the process
+    needs only the services. If the database role may not create tables, run `amends migrate` with another role first.
+
+    Leaving ends the relay, and waits up to the setting `stop_grace_s` for the calls in flight. A handler that still
+    runs gets two more seconds, and the process may then exit during it. An unhandled SIGTERM counts as a crash. In both
+    cases the call is repeated with its key. Unfinished sagas continue at another worker, or after the next start. The
+    takeover is immediate after a stop, and takes `lease_ttl_s` after a crash.
+
+    It configures no logging, signal handler, garbage collection, event loop policy or OpenTelemetry provider. It logs
+    to `amends.coordinator` and `amends.participant`. Your steps' spans go to your tracer, and your instrumentation sees
+    neither the ledger's queries nor the relay's polls. The coordinator exports its own telemetry only if the setting
+    `otlp_endpoint` is set; the `OTEL_*` variables alone do not turn that on.
+
+    An `async def` handler may start a saga with the yielded client, and a `def` handler with
+    `SyncSagaClient(client.target)`. A handler that waits for that saga frees its place among the `threads`, but its
+    timeout keeps running. A child saga avoids the wait.
 
     Args:
-        url: The ledger: `sqlite:///file` for one process, or `postgresql://…` for any number.
-        services: Each `Service` and gRPC servicer that the sagas call.
-        name: The name of their participant, as for `ParticipantServer`. A new ledger stores it as the scope of its
-            idempotency keys, unless `ledger_name` is set.
+        url: The ledger: `sqlite:///file` for one process, or `postgresql://…` for any number. Another application or a
+            separate coordinator cannot share it. A start waits `stop_grace_s` plus 2 s for a SQLite file, so a reload
+            may overlap for that long.
+        services: Each `Service` and gRPC servicer that the sagas call. A saga with any other step is refused, unless
+            that step calls a static participant. A start by name is accepted if another worker may have the service.
+        name: The name of their participant, as for `ParticipantServer`. Stop all workers before you change it. A new
+            ledger stores it as the scope of its idempotency keys, which then survive a change of `name` and a move to
+            a separate coordinator. A node with a different `ledger_name` cannot use that ledger. If the first start has
+            no `name`, or sets `ledger_name`, nothing is stored and each node's `ledger_name` applies.
         settings: Coordinator settings by their lower-case names, such as `{"ledger_schema": "sagas"}`. They override
-            the `AMENDS_*` variables. Settings for ports, TLS, authentication and log output do not apply.
+            the `AMENDS_*` variables. Those for the ledger URL, host, ports, workers, TLS, authentication and log output
+            are refused here, and their variables are ignored.
         relay: Runs an outbox relay for as long as the coordinator. It is called as `relay(client=client)`, so
             `functools.partial(Relay, sessions)` fits.
         threads: As for `ParticipantServer`.
@@ -98,6 +118,8 @@ def embedded_sync(
 
     It has the arguments and errors of `embedded`. Call it once in each process, after any fork. The coordinator stops
     when you close the client, leave its `with` block, or the program ends.
+
+    A `def` handler may use the client directly. An `async def` handler must call it through `asyncio.to_thread`.
     """
     _refuse_running_loop()
     node = _new_node(url, services, name, settings, threads, interceptors)
@@ -115,7 +137,14 @@ def embedded_sync(
 def embedded_address(url: str, *, settings: Mapping[str, object] | None = None) -> str:
     """Return the `unix:` address at which this user reaches the application that embeds a ledger on this machine.
 
-    The address stays the same across restarts. With several workers it leads to one that is running.
+        sagas = SyncSagaClient(amends.embedded_address("sqlite:///sagas.db"))
+
+    A script can use it to start sagas without running a coordinator. The address stays the same across restarts. With
+    several workers it leads to one that is running.
+
+    The socket is in `/tmp/amends-UID`, which only the application's user and root can enter. If `/tmp` is read-only or
+    private, as with systemd's `PrivateTmp`, set `AMENDS_SOCKET_DIR` to another directory. It must belong to that user
+    and have mode 0700, and its path may be at most 75 bytes long.
 
     Args:
         url: The application's ledger URL. The password may be left out.
@@ -128,7 +157,11 @@ def embedded_address(url: str, *, settings: Mapping[str, object] | None = None) 
 
 
 class _Client(SagaClient):
-    """Starts sagas with direct calls. Fails at once when the node is gone, instead of retrying."""
+    """Starts sagas with direct calls. Fails at once when the node is gone, instead of retrying.
+
+    A direct call has the same interceptors, deadlines, limits and errors as one over gRPC. Starts above 128 KiB and all
+    other requests use the socket.
+    """
 
     def __init__(self, node: Node) -> None:
         super().__init__(node.address)
