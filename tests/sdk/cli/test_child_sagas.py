@@ -145,3 +145,26 @@ async def test_a_json_parent_names_a_given_or_a_registered_child(tmp_path, addre
     assert f"tour: fine, version {version}" in checked
     listed = json.loads(await cli("definition", "list", "--json", "--name", "tour"))
     assert [each["version"] for each in listed["definitions"]] == [version]
+
+
+@dataclass
+class Tagged:
+    sku: str
+
+    def __post_init__(self):
+        self.sku = self.sku.lower()
+
+
+tagging = Saga("tagging", input=Tagged)
+tagging.pivot("book", book.bind(Parcel)(sku=tagging.input.sku))
+tagged = Saga("tagged", input=Parcel)
+tagged.pivot("tag", tagging.bind(Tagged)(sku=tagged.input.sku))
+
+
+async def test_a_child_that_no_service_can_build_fails_the_check_but_is_applied(address):
+    """Earlier releases applied such a parent, and its sagas may never reach the child."""
+    assert "built_by=" in await cli("check", f"{__name__}:tagged", exit_code=1)
+    applied = await asyncio.to_thread(lambda: CliRunner().invoke(app, ["definition", "apply", f"{__name__}:tagged"]))
+    assert applied.exit_code == 0
+    assert "built_by=" in applied.stderr
+    assert "tagged: fine" in await cli("definition", "get", "tagged")

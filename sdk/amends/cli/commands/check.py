@@ -79,6 +79,7 @@ def check(
     with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
         given = list(candidates(targets, described_types(descriptors, proto, include), services))
         found = checked_together(given, None if against is None else clean(against))
+        found = [replace(each, faults=each.unbuilt, explanation=None) if each.unbuilt else each for each in found]
         report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
         findings = None
         has_code = not all(each.lower().endswith(".json") for each in targets)
@@ -203,8 +204,7 @@ def checked_definition(definition: SagaDefinition, source: str, registered: Regi
         refused = refusals(definition, resolved)
     except InvalidDefinitionError as error:
         return Checked(source=source, name=name, definition=definition, faults=error.faults)
-    if faults := tuple(unbuilt_inputs(resolved)):
-        return Checked(source=source, name=name, definition=definition, faults=faults)
     explanation = explain(resolved)
     explanation = replace(explanation, warnings=(*explanation.warnings, *refused))
-    return Checked(source=source, name=name, definition=definition, explanation=explanation)
+    unbuilt = tuple(unbuilt_inputs(resolved))
+    return Checked(source=source, name=name, definition=definition, explanation=explanation, unbuilt=unbuilt)

@@ -21,7 +21,7 @@ from amends.cli.commands.definition_files import Descriptors, Includes, Protos, 
 from amends.cli.commands.targets import candidates
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, is_ledger_url
 from amends.cli.options import DEFAULT_LIMIT, command_group, trimmed
-from amends.cli.render.check_report import Checked, print_report
+from amends.cli.render.check_report import LONGEST_SENTENCE, Checked, print_report
 from amends.cli.render.show import columns, console, print_lines
 from amends.errors import CoordinatorError
 from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -50,6 +50,8 @@ def apply(
         typer.echo("nothing was registered", err=True)
         raise typer.Exit(1)
     _reject_duplicate_names(found)
+    for fault in (fault for each in found for fault in each.unbuilt):
+        typer.echo(f"warning: {cut(fault.description, LONGEST_SENTENCE)}", err=True)
     asyncio.run(_register(found, coordinator))
 
 

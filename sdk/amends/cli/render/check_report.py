@@ -33,6 +33,9 @@ class Checked:
     definition: SagaDefinition | None
     faults: tuple[Violation, ...] = ()
     explanation: Explanation | None = None
+    unbuilt: tuple[Violation, ...] = ()
+    """The children whose input no service is known to build. Only `check` fails on them: the definition is valid, and
+    its sagas may never reach such a child."""
 
     @property
     def version(self) -> str:

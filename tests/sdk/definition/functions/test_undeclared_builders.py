@@ -432,7 +432,7 @@ def test_check_fails_only_if_no_service_can_build_the_input_of_a_child(kind, cal
     def faults(**options):
         saga = Saga("order", input=Lowered)
         saga.pivot("refund", call(paying(kind, **options), saga.input))
-        return checked_definition(saga.definition(), "").faults
+        return checked_definition(saga.definition(), "").unbuilt
 
     assert ["built_by=" in each.description for each in faults()] == [True] * fails
     assert not faults(built_by=Service(f"stage.Builder{next(numbers)}"))
@@ -444,4 +444,4 @@ def test_check_counts_a_service_that_uses_the_class(models):
         charge = stage.step("charge", Text)
         saga.read_only("quote", stage.step("quote", Text, returned)(saga.input))
         saga.step("charge", charge(saga.input), compensation=paying(models.Refund))
-        assert bool(checked_definition(saga.definition(), "").faults) is fails
+        assert bool(checked_definition(saga.definition(), "").unbuilt) is fails
