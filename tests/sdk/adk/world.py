@@ -1,4 +1,14 @@
-"""Drives one generated app as an unreliable user and an unreliable machine would, and then audits it."""
+"""Drives one generated app as an unreliable user and an unreliable machine would, and then audits it.
+
+The trees run in both forms of `resume`, with pauses, answers, concurrent answers, repeats, failures, restarts and
+changed choices. A third of them have an ambiguous loop: code that continues midway and code that starts from the top
+would leave the same record.
+
+* A committed saga must have finished every agent and received every approval. Unless it is unproven, it must have had
+  each intended effect once.
+* Any other saga must leave no effect.
+* A rollback or an unproven commit needs a cause that the test has observed.
+"""
 
 import asyncio
 import logging

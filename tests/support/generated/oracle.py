@@ -3,6 +3,29 @@
 The rules come from docs/concepts. This module imports nothing from amends, and never sees the ledger or an intent. The
 operator has settled every dead letter truthfully, so only `unproven` excuses wrong data, and only at a step whose
 participant has no barrier.
+
+Even there, `unproven` excuses only the cases that the step's guarantee allows. If a client got a result, that result
+must say `unproven` too.
+
+The rules, by the names that a violation prints:
+
+* `missing-effect`, `duplicated`, `undone-but-committed`: a due effect does not exist exactly once.
+* `effect-left`, `undo-without-effect`, `skipped-step-called`: an effect remains after a rollback, or a call did work
+  that was not due.
+* `out-of-order`, `repeated`, `wrong-request`: calls broke the dependency order or `at_most_once`, followed a purge, or
+  carried wrong values.
+* `ran-while-paused`, `restored-but-proven`: a restored saga made a call under the hold, or is not `unproven`.
+* `false-reply`, `told-too-early`, `abort-ignored`, `lost-saga`, `client-error`: a client was told something untrue, or
+  got an error without a cause.
+* `healthy-rolled-back`, `failed-without-cause`, `letter-without-cause`, `unproven-without-cause`: a saga had a setback
+  for which `causes` finds no documented cause.
+* `woke-early`: a step ran before the sleep that it follows had ended.
+* `letter-for-nothing`: work that never began needed an operator.
+* `letter-missing`: a compensation was told to try later beyond its budget, and no operator heard of it.
+* `undo-held-up`: another participant's outage delayed a compensation for much longer than one budget.
+* `unfinished`: the saga or its client had work left at the end of the run.
+
+`relatives` has the rules for children and dead letter handlers.
 """
 
 import math

@@ -2,6 +2,14 @@
 
 Each relative is first judged as a saga of its own, which proves its state from its rows. Its parent may then rely on
 that state.
+
+The oracle finds the relatives by deriving their ids from the saga's id. A committed child counts as one row of its
+parent's step, at the time of the child's last change. That row is an effect, or an undo if the child is a compensation.
+So the rules on effects and order also hold across generations. These rules are added:
+
+* `doubt-lost`: a child is `unproven`, and its parent is not.
+* `notice-missing`, `wrong-notice`: a dead letter did not have exactly one true notice.
+* `unknown-saga`: a saga that nobody should have started made a call.
 """
 
 import math

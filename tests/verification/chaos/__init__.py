@@ -1,1 +1,28 @@
-"""Three real nodes on a replicated PostgreSQL, under load and process faults (`make chaos`)."""
+"""Three real nodes on a replicated PostgreSQL, under load and process faults (`make chaos`).
+
+Clients start up to 16 generated sagas a second, with a new shape for every 12 sagas. The sagas have shorter waits than
+on virtual time, and their only drawn call fault is a reset after the handler. A quarter of the shapes use
+`SyncSagaClient`, without cancellations or kills. The clients have default settings, except that a driver retries for a
+minute even if its saga's idle timeout is shorter. One of the three participants is static.
+
+Every 20th saga is a fixed parent with a fan-out of three children, a child as their compensation, and a dead letter
+handler. These parents take turns: one commits, one aborts its running children, and one undoes committed children and
+calls its handler.
+
+A kill sends SIGKILL to the node with the most unfinished sagas, and every other kill waits for one that runs a child. A
+pause sends SIGSTOP until another node has fenced the paused one. A failover shuts the primary down at once, and then
+promotes the standby.
+
+The audit prints the first failing sagas, but does not shrink them. It counts:
+
+* `duplicated`: an action took effect twice.
+* `unfinished`: a saga or its client was still running 150 s after the last start.
+* `inconsistent`: any other rule of the oracle failed, the ledger disagrees with a client, or a node failed by itself.
+* `on_killed_nodes`: unfinished children and handlers that a node owned when it was killed.
+* `streamed`: calls that reached a participant on a call stream.
+* `takeover`: the time from a kill until all of that node's sagas have a new owner. The aim is the lease plus 3 s.
+
+`test_availability` uses the same load and audit for a rolling restart, and for a failover while commits wait for a
+frozen standby. tests/coordinator/ledger/sql/test_replication.py covers switchovers, a promotion beside a running
+primary and a missing standby. `test_database_recovery.py` covers point-in-time recovery.
+"""

@@ -1,4 +1,16 @@
-"""Runs a generated saga as plain Python. It imports nothing from amends."""
+"""Runs a generated saga as plain Python. It imports nothing from amends.
+
+The comparison makes these assumptions:
+
+* A `datetime` arrives as the same instant, in UTC.
+* A field of a skipped step is None, empty or the target's default.
+* A field that ProtoJSON omits is None or empty, if a released SDK could have sent those bytes or the field has no
+  default.
+* `1.0` in a JSON field of ProtoJSON arrives as `1`, because both have the same bytes.
+* A nested model from JSON or `nested` is validated once, as Pydantic validates a nested dict, even if a binding puts it
+  into another model.
+* An invalid field of a JSON input is refused only if a step gets its object whole, or reads the field from a model.
+"""
 
 import dataclasses
 from copy import deepcopy

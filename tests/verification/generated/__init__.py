@@ -1,1 +1,21 @@
-"""Generated sagas on the real engine, with virtual time and random faults (`make generated`)."""
+"""Generated sagas on the real engine, with virtual time and random faults (`make generated`).
+
+Each seed draws up to three sagas in any style and their faults, and `tests.support.generated.scenario` lists the
+choices. Half of the seeds declare `barrier=` and `ignore_database_writes=`, and the others rely on inference. Every
+third seed has services with a low `rate=` and `concurrency=`. Every fifth has a parent with children. Every 25th starts
+a crowd of sagas, usually during an outage, so that it reaches the participant quotas.
+
+A simulated operator settles each dead letter according to the participant's data. After retention has purged a saga,
+its client starts the same id again. Client-driven requests use the start stream, and unary calls after a fault. A saga
+is unfinished if it has work left after 3,000 virtual seconds.
+
+Most restores lose no write, so that every rule of the oracle still applies. Two kinds of seed do lose writes, each one
+seed in 40:
+
+* The backup lacks the commands that settled its dead letters. The operator settles them again.
+* The backup lacks up to 10 s of writes. Such a seed has only healthy sagas whose calls can be repeated, and it kills
+  the clients that drive them. The sagas must commit once the operator has followed docs/guides/backup-and-restore.md.
+
+`SyncSagaClient` runs its own event loop in real time, so only the chaos test draws it. Restores, rollouts, low limits,
+retention and clock steps run only here, with the in-memory ledger.
+"""

@@ -1,5 +1,17 @@
 """Runs both sagas of a `Pair` under the same events, and compares what each round leaves behind.
 
+After each round, the two sagas must agree on:
+
+* the outcome, and whether an abort was accepted;
+* the participant's effects and their order;
+* the open dead letters, and the calls of the dead letter handler;
+* whether `saga list` or an alert's gauge finds a stuck saga.
+
+The comparison allows for the rules of child sagas. Only one saga of a family has the whole saga's timeout. A signal
+goes to the saga that waits for it, and an abort to the outermost one on the same side of its point of no return as the
+running child. A termination also goes to the sagas below that one. Its dead letters are retried at once, and what is
+stuck is not compared afterwards.
+
 Events:
     hold everything, hold definition, hold participant, release: A hold. The definition is that of the first saga.
     back_up, restore, release: A restore. It loses no write unless there is a backup.

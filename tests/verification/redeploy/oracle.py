@@ -1,4 +1,17 @@
-"""Judges a deployment from the journal and the output of `amends check`. It imports nothing from amends."""
+"""Judges a deployment from the journal and the output of `amends check`. It imports nothing from amends.
+
+A saga is harmed if its calls or its end differ from the intended ones, a call stays unsent, or the client gets an
+error. A deployment counts as:
+
+* `wrong` if a value was changed or lost, or a call had two keys, even after a warning. It is also wrong if a process
+  failed, or a warning excused harm that the edit must not cause.
+* `unannounced` if sagas were harmed, and the check did not name the edited field, class or method, or counted too few
+  sagas.
+* a false alarm if the check had a finding, and no saga was harmed.
+
+The check reads no payloads, so it warns even if no saga uses the edited field. Every deployment therefore has sagas
+that do use it, so that such a warning is not counted as a false alarm.
+"""
 
 from collections import defaultdict
 from typing import NamedTuple

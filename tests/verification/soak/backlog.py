@@ -1,4 +1,17 @@
-"""Queues mails behind a rate, runs sales beside them, and kills the coordinator (S13)."""
+"""Queues mails behind a rate, runs sales beside them, and kills the coordinator (S13).
+
+The mails are `at_most_once`, and the sales use another service of the same participant. The run measures for 30 s
+before the kill, and again after the restart. `--short` queues 5,500 mails, which is more than a participant's quota.
+
+* `doubted`: parked calls that no handler received. The aim is at most 2.
+* `idle_writes_per_s`: ledger writes for mails that were still unsent after the measurement. The aim is at most 2.
+* `slowdown`: the sales' median latency, divided by that on a second coordinator and participant without a backlog. The
+  two take turns, so the machine's noise affects both. The aim is at most 1.2.
+* `peak_mb`: the coordinator's peak resident memory. The aim is at most 250.
+
+The run fails if one of the first two misses its aim, a mail is sent twice, a saga ends wrongly, or the backlog stops
+draining. The other two are only printed.
+"""
 
 import asyncio
 import os

@@ -1,1 +1,14 @@
-"""A seeded simulation of several real engines on one ledger, on virtual time (`make simulate`)."""
+"""A seeded simulation of several real engines on one ledger, on virtual time (`make simulate`).
+
+Clients run 20 declared and client-driven sagas, and send each request to a random node. Eight faults strike within 30
+s: crashes, pauses, drains, partitions from the database, database outages, and steps of a node's or the database's
+clock. Ledger replies get lost, and participant calls arrive late, lose their replies or are turned away. A node has
+one, three or unlimited slots, and also denies slots at random.
+
+Each call and saga write is checked as it happens. No healthy node may be fenced. Within 120 s of the last fault, every
+saga must reach its expected state and match the participant's effects. An attempt needs a slot when it is recorded and
+when it is sent. Only a node's fault or a lost reply may leave it unsent. Once all sagas have ended, no node may hold a
+ticket, a slot or a place in a quota.
+
+`--no-fencing` substitutes a test ledger that accepts writes from fenced nodes, and must report violations of S7.
+"""
