@@ -57,11 +57,12 @@ class Settings(BaseSettings):
 
     ledger_url: str = Field(default="sqlite:///amends.db", min_length=1, repr=False)
     """The ledger's database: `sqlite:///file`, `postgresql://user:password@host:port/database` or `memory:`. The
-    password is never printed. Default: `amends.db` in the working directory."""
+    password is never printed. A PostgreSQL URL takes libpq's parameters, such as `?sslmode=verify-full`, and a driver
+    suffix such as `+asyncpg` is ignored."""
 
     ledger_schema: str = ""
     """The PostgreSQL schema that holds the ledger's tables. Default: the schema of an existing ledger. A new one
-    goes into `amends_ledger` or follows the `search_path`."""
+    goes into `amends_ledger` or follows the `search_path`. Setting it does not move a ledger."""
 
     encryption_key_file: str = ""
     """A file of keys from `amends key create`. The first one encrypts payloads in the ledger. Unset: no encryption."""
@@ -94,21 +95,24 @@ class Settings(BaseSettings):
     """PEM CA certificates that verify self-registering participants. It turns TLS on for all calls to them."""
 
     participant_cert_file: str = ""
-    """The client certificate for calls to self-registering participants. Default: `tls_cert_file`."""
+    """The client certificate for calls to self-registering participants. Default: `tls_cert_file`, which must then
+    allow client authentication."""
 
     participant_key_file: str = ""
     """The key of `participant_cert_file`."""
 
     participant_allow_list: str = ""
     """The networks and host names that participants may register, such as `10.0.0.0/8,*.shop.svc`. Default: `private`
-    (loopback and private networks) with authentication, and no restriction without it.
+    (loopback and private networks) with authentication, and no restriction without it. A list never allows link-local
+    addresses, and does not apply to static participants.
     """
 
     auth_file: str = ""
     """The TOML file of principals, roles and grants. It turns authentication on, and is reloaded when it changes."""
 
     jwks: str = Field(default="", repr=False)
-    """A JWKS file or `https://` URL with the keys that verify JWTs."""
+    """A JWKS file or `https://` URL with the keys that verify JWTs. A URL is fetched every five minutes, without
+    redirects. `REQUESTS_CA_BUNDLE` selects a private CA for it."""
 
     jwt_issuer: str = ""
     """The required `iss` claim."""
@@ -120,10 +124,12 @@ class Settings(BaseSettings):
     """The claim that the auth file's `jwt_groups` match. Dots select a nested claim."""
 
     max_requests_per_s: int = Field(default=5_000, ge=0, le=1_000_000_000)
-    """Requests per second for each principal; 0 means unlimited. Without authentication it applies only if set."""
+    """Requests per second for each principal, and the size of a burst. Each request in a batch counts. 0 means
+    unlimited. Without authentication it applies only if set."""
 
     max_streams: int = Field(default=500, ge=0, le=1_000_000_000)
-    """Open streams for each principal; 0 means unlimited. Without authentication it applies only if set."""
+    """Open streams for each principal; 0 means unlimited. The SDK's start streams may use half, and further clients
+    make unary calls. Without authentication it applies only if set."""
 
     max_pending_starts: int = Field(default=2_000, ge=0, le=1_000_000_000)
     """Starts not yet durable for each principal; 0 means unlimited. Without authentication it applies only if set."""
@@ -140,7 +146,8 @@ class Settings(BaseSettings):
     """Place a hold on everything and pause all unfinished sagas. Set it for the first start after a restore."""
 
     lease_ttl_s: Seconds = 10.0
-    """Seconds for which a node may drive sagas after its last heartbeat."""
+    """Seconds for which a node may drive sagas after its last heartbeat. A shorter lease speeds up a takeover, but
+    database calls time out sooner, and a shorter pause gets a node fenced. Nodes may use different leases."""
 
     heartbeat_interval_s: Seconds = 2.0
     """Seconds between heartbeats; at most a third of `lease_ttl_s`."""

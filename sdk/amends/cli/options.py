@@ -112,7 +112,9 @@ def _letter_filters(
     cause: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="With this reason, such as budget-spent. Repeatable.")
     ] = None,
-    status: Annotated[str | None, typer.Option(metavar="CODE", help="With this last gRPC status code.")] = None,
+    status: Annotated[
+        str | None, typer.Option(metavar="CODE", help="With this last gRPC status code, or - for none.")
+    ] = None,
     error_reason: Annotated[
         str | None,
         typer.Option(metavar="REASON", help="With this ErrorInfo reason, as the list shows it, or - for none."),

@@ -72,6 +72,14 @@ def check(
 
     Only --against needs a coordinator or a ledger. Exits with 0 if all are valid, 1 if one has errors or --against has
     findings, and 2 if a target cannot be loaded.
+
+    --against compares every Service and servicer class at module level, in the targets and their imports. If a target
+    starts embedded mode or a ParticipantServer, the import stops there and only its services count. With Django, check
+    wsgi.py. Each Saga that exists by then is matched to the running sagas by name; if two share a name and differ in
+    their output, that output is not compared.
+
+    With authentication, use a viewer's token, or the participant's own with --participant. The latter compares signals
+    and outputs only for the sagas in its definitions grant.
     """
     if participant and against is None:
         raise CommandError("--participant needs --against.", exit_code=USAGE)

@@ -38,7 +38,7 @@ def console(
     host: Annotated[str, typer.Option(callback=trimmed, help="The address to listen on.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65_535, help="The port. 0 picks a free one.")] = DEFAULT_PORT,
     public_url: Annotated[
-        str, typer.Option(metavar="URL", callback=trimmed, help="The URL of the console's TLS proxy.")
+        str, typer.Option(metavar="URL", callback=trimmed, help="The URL of the console's TLS proxy, without a path.")
     ] = "",
     trace_url: TraceUrl = "",
     insecure: Annotated[
@@ -49,6 +49,13 @@ def console(
     """Serve the web console until Ctrl-C or SIGTERM.
 
     If the coordinator requires authentication, each user signs in with their own token.
+
+    The console has no rights of its own: it ignores AMENDS_TOKEN, and never acts with the roles of its client
+    certificate. It keeps tokens in memory for at most 12 hours, so a restart signs everyone out, and several replicas
+    need sticky sessions. Live updates count towards the user's request rate.
+
+    In the browser, / finds a saga by its id, an idempotency key or a dead letter's id. j, k and Enter select a row, and
+    g followed by a letter opens a page. The browser must support CSS light-dark().
     """
     if not has_console_extra():
         raise CommandError(

@@ -56,7 +56,11 @@ def list_dead_letters(
     limit: Annotated[int, typer.Option(min=1, max=1_000, help="Maximum number of dead letters.")] = DEFAULT_LIMIT,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """List open dead letters, oldest first. A count per method and cause precedes the list."""
+    """List open dead letters, oldest first. A count per method and cause precedes the list.
+
+    A group shares the method, the cause, the status code and the error reason. Step names and error messages do not
+    split it.
+    """
     request.closed_too, request.page_size = closed, limit
 
     async def fetch() -> pb.ListDeadLettersResponse:
@@ -122,7 +126,11 @@ def retry_all(
     dry_run: DryRun = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Retry every open dead letter that matches. Safe to interrupt and repeat."""
+    """Retry every open dead letter that matches. Safe to interrupt and repeat.
+
+    Each retry has its own audit entry. A call that parks again is left for the next run. A dead letter that the
+    coordinator refuses stays open, and the command exits with 1. A dry run does not predict refusals.
+    """
     _reject_empty_filters(context)
     command = pb.RetryDeadLetterRequest(reason=reason, forced=force, claimed_actor=login_name())
     asyncio.run(_run_bulk(coordinator, filters, command, rate=rate, dry_run=dry_run))
@@ -141,7 +149,10 @@ def resolve_all(
     dry_run: DryRun = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Resolve all matching dead letters with one outcome. Safe to interrupt and repeat."""
+    """Resolve all matching dead letters with one outcome. Safe to interrupt and repeat.
+
+    Refusals are handled as in retry-all. Resolve dead letters that need a --response one at a time.
+    """
     _reject_empty_filters(context)
     found = read_enum("RESOLUTION", Resolution.DESCRIPTOR, resolution)
     command = pb.ResolveDeadLetterRequest(resolution=found, reason=reason, claimed_actor=login_name())

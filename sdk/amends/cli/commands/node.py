@@ -46,6 +46,10 @@ def serve(
     """Run a coordinator until Ctrl-C or SIGTERM.
 
     All settings can be given as AMENDS_* environment variables. Options override them.
+
+    With --workers, all limits apply per worker, and one client connection uses one worker. Worker N, counted from 0,
+    appends -N to the node name and serves metrics on AMENDS_PROMETHEUS_PORT + N. A worker that exits is restarted, but
+    if one fails its first start, the command exits with 1. SIGTERM drains all workers.
     """
     with default_sigint():
         with coordinator_extra():

@@ -121,6 +121,10 @@ def get(
     """Show a saga's steps, attempts and timeline. A large saga is summarized.
 
     With --follow and --json, each change is one line of JSON.
+
+    Above 30 calls, alike calls fold into one line, and a few of each kind of failure stay visible. A call with more
+    than eight attempts shows the first two and the last three. A --step that selects no call exits with 1. JSON is
+    never summarized, and ignores --step.
     """
     display = Display(["*"] if all_calls else steps or (), trace_url)
     if follow:
@@ -148,7 +152,11 @@ def list_sagas(
     as_json: Annotated[bool, typer.Option("--json", help="Print one line of JSON per saga, with payloads.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """List the sagas that match all filters, newest first."""
+    """List the sagas that match all filters, newest first.
+
+    For --stalled-for, a sleep counts as progress, and a retry does not. A parent that only waits for children has their
+    progress. A saga whose first attempt is queued at a busy participant is not stalled.
+    """
     table: list[Saga] = []
 
     async def fetch() -> int:
@@ -217,7 +225,12 @@ def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEF
 
 @saga_commands.command()
 def terminate(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
-    """Stop all automatic calls of a saga. An operator can still retry its dead letters."""
+    """Stop all automatic calls of a saga. An operator can still retry its dead letters.
+
+    Calls in flight are cancelled, nothing is undone, and everything unfinished gets a dead letter. Before the point of
+    no return, the saga becomes COMPENSATION_FAILED, or COMPENSATED if there is nothing to undo. Past that point, it
+    stays RUNNING.
+    """
     request = TerminateSagaRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     _report(call(coordinator, lambda api: api.operator.TerminateSaga, request).saga, "terminated")
 

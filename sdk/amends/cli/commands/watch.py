@@ -42,6 +42,9 @@ def watch(
 
     A terminal is redrawn on each change, and a pipe gets one line per change. The watch survives coordinator restarts.
     For one saga, the exit code is 0 only if it committed.
+
+    In a pipe, folded calls and repeated errors are printed again only when their number has doubled, unless you pass
+    --all.
     """
     if saga_id is None:
         raise typer.Exit(run_until_interrupted(_follow_list(coordinator, filters, limit), code=0))

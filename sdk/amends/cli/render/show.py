@@ -1,6 +1,7 @@
 """Renders a saga as a tree, with a branch per intent and a line per attempt.
 
 Text from users and participants is escaped, truncated and never parsed as markup. Colour only repeats the text.
+`NO_COLOR` turns it off, and a terminal without Unicode gets ASCII.
 """
 
 from __future__ import annotations
