@@ -84,11 +84,13 @@ nav:
       - guides/backup-and-restore.md
       - guides/upgrades.md
       - guides/security.md
+      - guides/encryption.md
       - guides/teams.md
   - Operate:
       - guides/troubleshooting.md
       - guides/inspecting.md
       - guides/dead-letters.md
+      - guides/holds.md
       - guides/alerts.md
       - guides/grpcurl.md
   - Concepts:
@@ -106,6 +108,8 @@ nav:
       - reference/payloads.md
       - reference/settings.md
       - reference/limits.md
+      - reference/operations.md
+      - reference/older-releases.md
       - reference/telemetry.md
       - reference/log-events.md
       - reference/headers.md

@@ -118,7 +118,7 @@ def test_retention_uses_its_index(tmp_path: Path) -> None:
 
 
 def test_documented_retention_query_uses_its_index(tmp_path: Path) -> None:
-    page = (CHECKOUT / "docs" / "guides" / "deployment.md").read_text("utf-8").partition("\n## Retention\n")[2]
+    page = (CHECKOUT / "docs" / "reference" / "operations.md").read_text("utf-8").partition("\n### Retention\n")[2]
     statement = page.partition("```sql\n")[2].partition("```")[0]
     found = plan_for(make_file(tmp_path), lambda connection: connection.exec_driver_sql(statement))
     assert found == "SCAN saga USING INDEX ix_saga_retention"
