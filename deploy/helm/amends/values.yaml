@@ -1,4 +1,10 @@
 # The chart only names Secrets, so no credential enters Helm's release history. See docs/guides/containers.md.
+#
+# A Job runs `amends migrate` before each install and upgrade. The Deployment then replaces one node at a time, and a
+# PodDisruptionBudget allows one eviction at a time. Pods have a read-only root file system and no Kubernetes API token.
+# The Job gets the same environment, volumes and security context as the nodes.
+#
+# Numbers and booleans become strings where Kubernetes requires that. Quote a value such as "1.10", which YAML reads as 1.1.
 
 image:
   repository: ""  # Required. Build deploy/Dockerfile and push it to your registry.
@@ -26,12 +32,12 @@ insecure: false  # Allow an empty tls.secretName or auth.secretName.
 ports:
   grpc: 7070
   health: 7071  # Plaintext and health checks only, because the kubelet's gRPC probes cannot use TLS.
-  metrics: 9464
+  metrics: 9464  # Scrape each pod. Through the Service, each scrape would see another node.
 
 stopGraceSeconds: 10  # Set it above your longest step timeout.
 
 env: {}  # Other settings, such as AMENDS_LEDGER_NAME or AMENDS_OTLP_ENDPOINT. A value may be {valueFrom: ...}.
-envFrom: []
+envFrom: []  # Change ports in `ports`, not here or in `env`.
 
 networkPolicy:
   enabled: true
@@ -49,7 +55,7 @@ podSecurityContext:
   fsGroup: 10001
   seccompProfile: {type: RuntimeDefault}
 # These apply to the nodes and to the migration job.
-serviceAccountName: ""  # An existing ServiceAccount. Default: the namespace's.
+serviceAccountName: ""  # Create it first, because the job runs before the other resources exist. Default: the namespace's.
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
