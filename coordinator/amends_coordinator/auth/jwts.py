@@ -1,4 +1,11 @@
-"""Verifies JSON Web Tokens against the public keys in a JWKS file or at a JWKS URL."""
+"""Verifies JSON Web Tokens against the public keys in a JWKS file or at a JWKS URL.
+
+Keys from a URL are refreshed after five minutes. If the URL fails, they stay valid for an hour after the last fetch.
+
+A token with an unknown key waits for the next fetch, of which there is at most one a second. The call gets
+`UNAUTHENTICATED` if that key set lacks the key. If the fetch fails, takes over 4 s or returns no usable key, or the
+JWKS file is invalid, the call gets `JWKS_UNAVAILABLE` instead, which the SDK and the CLI retry.
+"""
 
 from __future__ import annotations
 

@@ -82,6 +82,9 @@ class Credentials:
     def for_server(self) -> grpc.ServerCredentials:
         """Return server credentials that follow certificate rotation. With `ca_file`, clients need a certificate.
 
+        On a gRPC server of your own, pass them to `add_secure_port`, and put `RequireCaller` or `SyncRequireCaller`
+        first among the interceptors.
+
         Call this again for each port, and for each start of a server: only one listener is told about a change.
         """
         if not self._files.get().chain:
