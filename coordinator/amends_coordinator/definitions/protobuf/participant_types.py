@@ -2,9 +2,12 @@
 
 A descriptor set may hold any file, including an edited copy of another team's. Therefore:
 
-* A service, with its annotations, comes from a participant that serves it.
+* A service, with its annotations, comes from a participant that serves it. If none has registered, it comes from one
+  whose grants allow it to.
 * A type comes from a participant that the definition calls, or else from one that owns its package.
 * If several have a type, the one whose services are nearest to the type's package wins.
+* Equally near versions are merged, and a field is masked if any of them marks it. If they are wire-incompatible, the
+  definition is refused.
 
 Without authentication every participant is trusted, so any other may fill a gap.
 """
