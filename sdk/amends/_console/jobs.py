@@ -1,4 +1,8 @@
-"""A bulk command that runs in the background, so that it outlives the browser tab."""
+"""A bulk command that runs in the background, so that it outlives the browser tab.
+
+It covers the dead letters of its dry run, and none that opened later. It continues after the user signs out, and ends
+early if the user stops it, the token expires or the console stops.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Browser defences: Host and Origin checks, CSRF tokens, response headers and sign-in sessions.
 
 The cookie holds only a random id. Bearer tokens stay in this process's memory, so signing out revokes the cookie.
+
+The Host header must be loopback or match the public URL, which defeats DNS rebinding. A forged request lacks the token
+that every form has, fails the Origin check, and gets no SameSite cookie. Templates escape all text, and the content
+security policy forbids inline scripts and styles, other origins and framing.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Calls are alike if they have the same direction, state and failure, and belong to one fan-out or call one method. Step
 names do not count, because a client may make them up.
+
+The step that caused a rollback never folds. Other failures fold by status code and `ErrorInfo` reason, and three of
+each kind stay visible, with different messages if there are any.
 """
 
 from __future__ import annotations

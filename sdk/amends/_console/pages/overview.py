@@ -1,4 +1,8 @@
-"""The overview: outcomes over time, and what needs attention."""
+"""The overview: outcomes over time, and what needs attention.
+
+Finished sagas count by their start time. The time to compensate runs from the failure to the end of the rollback,
+including any wait for an operator. It covers each definition's newest 200 compensated sagas in the period.
+"""
 
 from __future__ import annotations
 
