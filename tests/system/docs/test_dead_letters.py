@@ -1,4 +1,4 @@
-"""Runs the guide to repairing sagas."""
+"""Runs the guides to repairing sagas and to holds."""
 
 import re
 
@@ -18,3 +18,4 @@ def test_guide(terminal, monkeypatch):
     jobs["amends dev &"].wait_for("order-2  COMPENSATED")
     assert re.findall(r"refunded \d+", jobs["python shop.py &"].output) == ["refunded 500"]
     assert "alerts.Pager/Page" in terminal.run("amends check pager.py")
+    terminal.follow(DOCS / "guides" / "holds.md")  # It pauses the shop that is still running.
