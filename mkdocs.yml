@@ -63,6 +63,7 @@ nav:
       - guides/child-sagas.md
       - guides/client-driven.md
       - guides/testing.md
+      - guides/races.md
   - Write services:
       - guides/function-steps.md
       - guides/participants.md

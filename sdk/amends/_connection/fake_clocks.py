@@ -1,6 +1,10 @@
 """Detects freezegun and time-machine, under which gRPC's deadlines expire early if the clock is set back.
 
 gRPC adds a timeout to `time.time()`, and its core compares the sum with the real clock.
+
+A client raises `UnsupportedRuntimeError` if a call expires before half of its timeout. It also raises that error
+instead of retrying a call if the event loop's clock is frozen, as under freezegun. A clock that is set forward only
+extends each deadline by that much.
 """
 
 from __future__ import annotations

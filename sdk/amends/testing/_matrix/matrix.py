@@ -72,11 +72,14 @@ class FaultMatrix(Generic[In, Out]):
         def test_order_survives(fault_case: MatrixCase) -> None:
             fault_case.run()
 
+    pytest runs each case as a test, and skips one whose fault cannot occur. `pytest --collect-only` lists the cases,
+    and `--fault-seed=7` changes the seed. `python -m amends.testing MODULE:ORDER --workers 2` runs them without pytest.
+
     Args:
         saga: The saga under test.
         input: An input with which the saga commits when no fault is injected.
         world: Called once per case. Returns an async context manager that yields the `World`.
-        forbid: Traits that fail a case even though the saga ended correctly.
+        forbid: Traits that fail a case even though the saga ended correctly, such as `Trait.UNPROVEN`.
         signals: For each `wait_for` and `wait_for_first` step, by name, a signal with which the saga commits. A wait
             with `on_timeout="continue"` may be left out. It then times out, so that its other branch is tested.
             The name of a child's wait starts with the name of its saga, as in "shipment.delivered".
@@ -177,6 +180,10 @@ class FaultMatrix(Generic[In, Out]):
 
         Some cases force sagas to roll back. The world's `check_all` gets the results in the order of the inputs.
 
+        Each program must open its own saga id. Most cases run on one replica and again on two, which finds per-replica
+        locks and stale caches. The second run is skipped if the servicers hold the data, because two replicas would not
+        share it.
+
         Args:
             sagas: One saga, or a list of (saga, input) pairs and client-driven programs.
             inputs: With one saga, its inputs.
@@ -205,6 +212,10 @@ class FaultMatrix(Generic[In, Out]):
 
     def cases(self, *, discover: bool = True) -> tuple[FaultCase, ...]:
         """List the cases. The first call runs the saga a few times, to find its paths and the calls on them.
+
+        pytest lists the cases while it collects tests, so it creates your world before any fixture exists. It postpones
+        the runs to the case `discovered-cases` if the test of a declared saga uses any fixture, or if the saga or a
+        program's world fails during collection.
 
         Args:
             discover: If False, a declared saga does not run now. The case `discovered-cases` then stands for the cases

@@ -34,7 +34,13 @@ class Participants(Protocol):
 
 
 class World(Participants, Protocol):
-    """The participants of a saga and the checks on their final state."""
+    """The participants of a saga and the checks on their final state.
+
+    Each case needs fresh data. A world may keep one database if it first empties every table, including those of the
+    barrier, because cases reuse idempotency keys. To give each case its own connection, write the steps as methods, and
+    create their instances in `participants`. A world that needs no clean-up can be passed as `world=lambda:
+    nullcontext(MyWorld())`.
+    """
 
     def check(self, end: End) -> Awaitable[object] | bool | None:
         """Raise, for example with `assert`, if the participants' state is wrong for this result.

@@ -42,7 +42,8 @@ def with_failure_points(
         fake: An object, a module or a function.
         error: Exception classes or instances after which the call may have had its effect. The default is both a
             `TimeoutError` and a `ConnectionError`. Pass an instance if the class needs more than a message.
-        error_before: Exceptions that prove that the call had no effect. They are raised only before it.
+        error_before: Exceptions that prove that the call had no effect. They are raised only before it, as are
+            connection errors such as `ConnectionRefusedError` and `httpx.ConnectError`.
         methods: The only methods or resources to fail, such as `["charges.create", "refunds"]`.
         name: The prefix of the points' names. The default is the name of the class or function.
 

@@ -122,10 +122,20 @@ class Rehearsal:
             assert isinstance(end, Committed), rehearsal.timeline()
     ```
 
+    A rehearsal runs some programs that production refuses. It logs each difference once to the logger `amends.testing`,
+    and lists it in `warnings`, which is complete after the `async with` block. A fault matrix prints each warning once,
+    in its summary. A rehearsal warns if:
+
+    * no participant serves a step, a `built_by` service or a `participant=`, even in a child or on a path that does not
+      run;
+    * `ParticipantServer` or embedded mode would refuse a participant, as for an invalid name or too many services;
+    * `settings` has an invalid value, or another thread uses `client`; or
+    * a sleep ends at once, because its `until=` is before 2100, where virtual time begins.
+
     Args:
         participants: Servicers by participant name.
         restarted: Creates new servicers after a simulated crash. If None, the same instances are reused.
-        fault: The fault to inject, if any.
+        fault: The fault to inject, if any. Subclass `NoFault` to intercept calls, ledger writes and barrier commits.
         interceptors: gRPC server interceptors by participant name.
         settings: Overrides of engine settings, for example `{"abort_grace_s": 1}`.
         second_replicas: The servicers of a second process of each participant. Only a matrix's races call them.

@@ -11,6 +11,7 @@ and no schedule switches back until a call ends. A lane counts as stalled if
 * it has waited for `BLOCKED_S` of real time, as for a thread lock or a database lock.
 
 A wrong guess changes the interleaving, but every interleaving is one that two processes can produce.
+A heavily loaded machine can cause such a guess.
 """
 
 from __future__ import annotations

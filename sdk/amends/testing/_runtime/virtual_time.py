@@ -89,6 +89,19 @@ def run(
     Call it from synchronous code. The same seed gives the same run. The `random` module is seeded too, and restored
     afterwards.
 
+    The clock jumps while handlers wait on the event loop, or for a thread that is blocked on a lock or queue without a
+    timeout. It pauses during a thread's job, a query, a request or a subprocess. It slows down while a handler polls
+    `time.monotonic()`, or waits for a server or a thread that may never answer. It then reaches the handler's timeout
+    only after as much real time, at most 10 s. Wrap a deliberate wait in `held` to run at full speed.
+
+    The loop cannot tell a slow query from one that is blocked until a timer fires. So if that work shows no progress,
+    your own timers fire after all: a handler's sleep after 0.1 real seconds, a periodic task's sleep after 1 s, and a
+    timeout after 5 s. The clock then moves no faster than real time, and periodic tasks and timeouts never move it to a
+    call's deadline. On Linux, a thread that runs or waits for a CPU counts as making progress.
+
+    A seed's timeline can change only if real work outlasts those limits beside a timer, or a handler polls the real
+    clock.
+
     Args:
         main: An async function without arguments.
         seed: Seed for IDs and jitter.
@@ -408,6 +421,18 @@ class StuckError(AmendsError):
     """A run on virtual time cannot make progress.
 
     The message shows where each task and thread waits. Fix the wait that never ends, or wrap it in `held`.
+
+    A run raises it if:
+
+    * every task waits and nothing can wake one;
+    * three calls reach their deadline while they wait for a future or thread that nothing completes;
+    * the event loop's thread waits 5 real seconds for a lock while no other thread works;
+    * the clock stays paused, or the event loop stays blocked, for `patience_s` real seconds; or
+    * the run exceeds `longest`.
+
+    A matrix reports it as a failure of the case. A signal interrupts a blocked event loop. Outside the main thread or
+    on Windows, the run can only print where it waits. Sync handlers and `asyncio.to_thread` run in daemon threads, so a
+    deadlocked one does not keep the process alive. A deadlocked thread of your own pool does.
     """
 
 
