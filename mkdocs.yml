@@ -66,6 +66,7 @@ nav:
       - guides/races.md
   - Write services:
       - guides/function-steps.md
+      - guides/load.md
       - guides/participants.md
       - guides/remote-participants.md
       - guides/http.md

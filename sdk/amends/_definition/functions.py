@@ -105,7 +105,12 @@ class Service:
 
     Use `transaction` for a step that changes your database, and `step` with `amends.http.send` for one that calls an
     API. Pass the service to `embedded` or `ParticipantServer.add`. If its steps are methods, pass an instance of their
-    class instead. Declare all its functions before you serve it.
+    class instead. Declare all its functions before you serve it. A saga may use a step before the others are declared.
+
+    In a notebook or the REPL, you may run a cell again, or add a step after serving. A server or `Rehearsal` keeps the
+    functions that it was given, so create a new one afterwards. A function replaces the earlier one of its name. A
+    plain function's step keeps its compensation and lookup, unless its types changed. After you edit a class or create
+    the `Service` again, also run the cells of its steps, their compensations and its sagas.
 
     Args:
         name: The full name, "package.Service".
@@ -115,17 +120,20 @@ class Service:
             barrier. Default: the SDK guesses from the functions' code. If the compensations of `step` functions are
             both sync and async, pass a `sessionmaker`; the async ones may still use an `async_sessionmaker`.
         barrier_attribute: For steps that are methods, the instance's attribute that holds `barrier`, such as
-            "sessions" or "store.sessions".
+            "sessions" or "store.sessions". It is read once, when you serve the instance.
         guarantee: How the functions of `step` deduplicate calls. Default: `Guarantee.KEY`. Those of `transaction`
             always have `Guarantee.BARRIER`.
         timeout: The default deadline of one attempt of each function. Default: 5 s.
         idempotency_window: How long the functions remember a key. Default: forever.
         concurrency: The most calls of its functions that run at once in one process. Further calls wait, which costs
-            them no timeout or budget. Default: unlimited.
+            them no timeout or budget. Compensations go first. A step must not wait for a saga that needs the same
+            limit, because the waiting steps could take every slot. The client refuses that wait, unless it knows the
+            saga only by name. Default: unlimited.
         rate: The most calls of its functions that start per second in one process, evenly spaced. Default: unlimited.
         aliases: Former full names. The service is also served under them, for the sagas that started before a rename.
-        ignore_database_writes: The service promises that its steps commit no Django or SQLAlchemy write before a `send`
-            that must be undone, so they are not watched.
+        ignore_database_writes: The service promises that its steps commit no write before a `send` that must be undone
+            if the request is refused. A log entry or a cached token may stay. Nothing checks the promise, except a
+            fault matrix whose `check` looks at that state. Default: the SDK watches Django and SQLAlchemy for writes.
     """
 
     def __init__(  # noqa: PLR0913 - each option has a default and is given by name
@@ -348,7 +356,12 @@ class Service:
         return self._derived.setdefault(name, register_service(file, f"service {self.name}"))
 
     def proto_files(self) -> dict[str, str]:
-        """Return the `.proto` source of the service and its payload classes, by import path."""
+        """Return the `.proto` source of the service and its payload classes, by import path.
+
+        A step `reserve` has the methods `Reserve`, `CompensateReserve` and `LookupReserve`. A class `Order` in the
+        module `shop` is the message `shop.Order`. In a JSON definition, make the compensation `by_key`, and bind its
+        `action_request` and `action_response` to the step's whole request and response.
+        """
         return proto_sources(descriptor_set(each.file for each in self.descriptors).file)
 
     def _reserve(self, step: str, function: object, rpcs: list[str]) -> None:
@@ -471,6 +484,13 @@ class FunctionStep(Generic[Req, Res]):
 
         The compensation of a `Service.transaction` runs in a transaction too, and takes the session last if the action
         does. It runs only if the action happened, and gets the stored response even if the reply was lost.
+
+        In a service with a database, the SDK reads a lost response before it calls the function. That read waits for a
+        running action, and blocks a late one. The function gets None if the barrier has no response, or if another
+        participant ran the action. If the row cannot be read or may have been purged, the call fails and is retried.
+
+        The call also fails if the function returns a step's call, or a coroutine that it did not await. To run another
+        step's code, call its `function`.
         """
         parameters, _ = self._types_of(function, 2)
         expected = [self.request, cast("Any", self.response) | None]
@@ -517,6 +537,10 @@ class MethodStep(FunctionStep[Req, Res], Generic[Req, Res, Result]):
     """A step that is a method. Its compensation and lookup may be methods too.
 
     On the class, `Hotels.book(...)` describes a call for a saga. On an instance, `self.book(...)` runs the method.
+
+    The first parameter must be named `self`. One instance must have all the methods of a service, but plain functions
+    may share that service. A subclass may override a step or its compensation without a decorator, for example as a
+    fake in a test.
     """
 
     @overload

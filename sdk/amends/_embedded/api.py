@@ -117,7 +117,8 @@ def embedded_sync(
         sagas = amends.embedded_sync("postgresql://db/shop", services=[hotels])
 
     It has the arguments and errors of `embedded`. Call it once in each process, after any fork. The coordinator stops
-    when you close the client, leave its `with` block, or the program ends.
+    when you close the client, leave its `with` block, or the program ends. So do not use gunicorn's `--preload`, and
+    use uWSGI's `--lazy-apps` and the `spawn` method of `multiprocessing`.
 
     A `def` handler may use the client directly. An `async def` handler must call it through `asyncio.to_thread`.
     """

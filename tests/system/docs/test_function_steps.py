@@ -1,4 +1,4 @@
-"""Runs the guides on function steps, HTTP steps and the barrier."""
+"""Runs the guides on function steps, load, HTTP steps and the barrier."""
 
 import json
 import shutil
@@ -32,26 +32,22 @@ async def main():
 asyncio.run(main())
 """
 
-USE_THE_METHODS = """
+USE_THE_SHOP = """
 from sqlalchemy import text
+from amends import Saga
 from amends.testing import Rehearsal, run
-from inventory import Item, create_tables, sessions
-from warehouse import Warehouse, delivery
+from shop import Order, checkout, sessions, stock, wallets
+from warehouse import Warehouse
 
-def show():
-    with sessions() as session:
-        print(session.scalar(text("SELECT free FROM stock WHERE sku = 'tea'")))
+delivery = Saga("delivery", input=Order)
+delivery.pivot("restock", Warehouse.restock(delivery.input))
 
 async def main():
-    create_tables()
-    async with Rehearsal({"warehouse": [Warehouse(sessions)]}) as rehearsal:
-        await rehearsal.run(delivery, Item("tea"))
-        show()
-        async with rehearsal.client.open() as saga:
-            await saga.call("restock", Warehouse.restock(Item("tea")))
-            show()
-            await saga.abort()
-        show()
+    async with Rehearsal({"shop": [stock, wallets, Warehouse(sessions)]}) as rehearsal:
+        for saga, customer in ((checkout, "ann"), (checkout, "nobody"), (delivery, "ann")):
+            end = await rehearsal.run(saga, Order(customer, "tea"))
+            with sessions() as session:
+                print(type(end).__name__, session.scalar(text("SELECT free FROM stock")))
 
 run(main)
 """
@@ -163,15 +159,21 @@ def test_http_step_books_once_and_cancels_known_and_unknown_bookings(terminal, b
     assert bookings == ["Oslo", "Rome"]
 
 
-def test_shop_serves_a_burst_without_inference(terminal, no_inference):
-    terminal.follow(GUIDES / "function-steps.md")
-    no_inference.check("burst.py")
+def test_shop_is_served_without_inference(terminal, no_inference):
+    terminal.follow(GUIDES / "function-steps.md")["python serve.py &"].stop()
+    no_inference.check("serve.py")
 
 
-def test_method_steps_restock_and_take_back(terminal):
+def test_shop_releases_a_declined_order_and_restocks_with_a_method(terminal):
     terminal.copy(GUIDES / "function-steps.md")
-    terminal.write("use.py", USE_THE_METHODS)
-    assert terminal.run("python use.py").splitlines() == ["41", "42", "41"]
+    terminal.write("use.py", USE_THE_SHOP)
+    terminal.run("python shop.py")
+    assert terminal.run("python use.py").splitlines() == ["Committed 39", "Compensated 39", "Committed 40"]
+
+
+def test_burst_stays_within_the_limit(terminal, no_inference):
+    terminal.follow(GUIDES / "load.md")
+    no_inference.check("burst.py")
 
 
 def test_barrier_steps_undo_a_refused_effect_and_look_up_an_unanswered_one(terminal):
