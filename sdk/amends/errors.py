@@ -121,7 +121,7 @@ class DefinitionNotFoundError(CoordinatorError):
 
 
 class SagaIdInUseError(CoordinatorError):
-    """A saga with a different definition or input has this id. That saga is unchanged.
+    """A saga with a different definition, input or metadata has this id. That saga is unchanged.
 
     Read it with `client.handle`. Another id would run the steps again, so use one only for separate work.
     """

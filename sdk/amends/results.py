@@ -21,7 +21,11 @@ class SagaFailure:
     message: str
     """The error message."""
     metadata: dict[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
-    """The participant's `ErrorInfo.metadata`, as set by `Rejected(metadata=...)`. `==` and `hash` ignore it."""
+    """The participant's `ErrorInfo.metadata`, as set by `Rejected(metadata=...)`. `==` and `hash` ignore it.
+
+    The coordinator keeps up to 2,048 bytes, and drops the entries that do not fit. When a barrier repeats a stored
+    rejection, it includes the metadata of a `Rejected`, but not details that were set on the gRPC context.
+    """
 
     def __str__(self) -> str:
         where = f"step {self.step!r}: " if self.step else ""

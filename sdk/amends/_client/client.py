@@ -90,6 +90,14 @@ class SagaClient:
 
     Create one client per process and share it between the tasks of one event loop. It connects on first use.
 
+    You can start many sagas at once. The requests queue in the client, and their timeouts do not run while they queue.
+    The client opens more connections so that none carries over 100 streams, and closes them when they are idle.
+    Loopback and Unix-socket addresses bypass `http_proxy`.
+
+    With several nodes, the client leaves one that is dead, is shutting down or has lost its database at the next call.
+    It gives up connecting to a node after 5 s. It leaves a node that freezes later when a keepalive ping fails, or when
+    a call passes `call_timeout` and other calls get no answer either.
+
     Args:
         target: The coordinator's address: "host:port", "[::1]:port", or a gRPC target such as "unix:/path". With
             a comma-separated list, or a DNS name with several addresses, the client fails over between nodes.
@@ -98,7 +106,8 @@ class SagaClient:
         call_timeout: The deadline of one attempt of a call.
         unavailable_timeout: How long to retry while the coordinator is unavailable. The default is 10 s for a call,
             5 min if the coordinator is only overloaded, and unlimited for an established `watch`. A wait for an
-            outcome uses its own `timeout` instead.
+            outcome uses its own `timeout` instead. A coordinator that still answers other calls counts as overloaded.
+            A value replaces all three defaults.
 
     Raises:
         InvalidAddressError: The target is malformed.
@@ -160,9 +169,10 @@ class SagaClient:
     ) -> SagaHandle[Out]:
         """Start a saga and return its handle once the saga is durable.
 
-        Repeating a start with the same id and input returns the existing saga. The first start registers the
-        definition, and each saga keeps the version that it started with. The current OpenTelemetry trace context and
-        up to 4 KiB of baggage are sent along.
+        Repeating a start with the same id, definition name, input and metadata returns the existing saga. Labels and
+        the definition's version are not compared, and neither is metadata that retention has removed. The first start
+        registers the definition, and each saga keeps the version that it started with. The current OpenTelemetry trace
+        context and up to 4 KiB of baggage are sent along.
 
         Args:
             saga: The definition to run, or the name of a registered definition, whose default version runs.
@@ -170,7 +180,10 @@ class SagaClient:
             saga_id: A UUID or a string that matches `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Prefer an id that you can
                 derive again after a crash, such as "order-1042". None generates a UUIDv7.
             labels: Up to 16 labels to filter by. Keys match `[a-z][a-z0-9_.-]{0,62}`; values have up to 256 characters.
-            metadata: Up to 16 headers for every call, such as a tenant id. Reserved and credential names are refused.
+            metadata: Up to 16 headers of 2,048 bytes in all, for every call, such as a tenant id. Names are like label
+                keys, and values are printable ASCII. Reserved, `-bin` and credential names are refused. A static
+                participant's configured header of the same name wins. The values are encrypted at rest like payloads,
+                and are left out of traces.
             output: With a name, the class of the saga's output. Without it, an output stays a `google.protobuf.Any`.
 
         Raises:
@@ -179,7 +192,7 @@ class SagaClient:
             DefinitionNotFoundError: No registered definition has this name.
             InvalidDefinitionError: The coordinator rejected the definition.
             InvalidRequestError: The id, labels or input are invalid.
-            SagaIdInUseError: A saga with a different definition or input has this id.
+            SagaIdInUseError: A saga with a different definition, input or metadata has this id.
             CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
         """
         request = start_request(saga, input, self._new_saga_id() if saga_id is None else saga_id, labels, metadata)
@@ -252,14 +265,21 @@ class SagaClient:
             async with client.open("order-1042", resume="rerun") as saga:
                 reservation = await saga.call("reserve", reserve(Item("tea")))
 
-        Leaving the block normally commits. An exception rolls the saga back and then propagates.
+        Leaving the block normally commits. An exception rolls the saga back and then propagates. The coordinator
+        stores the exception's type but not its message, which may hold secrets. If the rollback needs an operator, the
+        exception gets a note that says so. Cancellation and Ctrl-C roll back too, but wait at most 2 s for each last
+        request. If the block catches an error of its own `commit` or `abort`, the end of the block repeats that
+        request.
 
         Args:
             saga_id: As for `start`.
-            name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga".
+            name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga". A token needs
+                a grant for that definition, and a `calls` grant for the steps' services.
             idle_timeout: The saga rolls back this long after the client's last heartbeat.
             saga_timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
-            wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely.
+            wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely. When it expires,
+                `commit` and `abort` raise `WaitTimeoutError`, or the block's own exception propagates. The saga
+                continues either way.
             labels: As for `start`.
             metadata: As for `start`.
             resume: Take over the saga if it exists. Finished steps then return their recorded results. "rerun" is for
@@ -317,6 +337,10 @@ class SagaClient:
                 await saga.commit()
 
         Leaving the block decides nothing, even after an exception. Only `commit`, `abort` and the timeouts do.
+
+        A commit does not wait for other clients. It raises `StepsOpenError` while one of their steps runs, and their
+        later steps raise `SagaNotRunningError`. There is no `effect`, because an effect needs a single driver.
+        `open(resume="rerun")` becomes that driver, and shuts every attached client out for good.
 
         Args:
             saga_id: As for `start`.

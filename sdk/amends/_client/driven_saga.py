@@ -122,7 +122,11 @@ class DrivenSaga(SagaReferences, ABC):
             price = await saga.call("reserve", reserve(Item("tea")))
 
         The same name and request return the recorded result without a second call. Interrupting the wait does not
-        cancel the step.
+        cancel the step; repeat the call to get its result. For the order of a rollback, the step depends on every step
+        that had finished when it was added.
+
+        If the outcome stays unknown, the saga rolls back. With `on_unknown=OnUnknown.PARK`, the step waits for an
+        operator instead, and the saga continues only if the operator resolves it as `HAPPENED`.
 
         Args:
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
@@ -137,7 +141,7 @@ class DrivenSaga(SagaReferences, ABC):
             StepRejected: The step had no effect. The saga can continue.
             SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
             StepNameInUseError: The name was used with another request.
-            TooManyStepsError: The saga is at its step limit.
+            TooManyStepsError: The saga is at its limit of steps or of payload bytes. It stays open.
         """
         session = self._running()
         given: Any = either(compensation=compensation, undo=undo)

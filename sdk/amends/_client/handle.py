@@ -118,6 +118,8 @@ class SagaHandle(Generic[Out]):
     ) -> Any:
         """Wait for one step's response while the saga goes on. A later failure can still undo the step.
 
+        This never returns a response that a rollback has begun to undo. It waits for that rollback to end, and raises.
+
         Args:
             step: The step, or its name. An item of a `for_each` step is "{name}.{N}".
             response: The response's class. Required if the handle knows its saga only by name.
@@ -126,7 +128,8 @@ class SagaHandle(Generic[Out]):
         Raises:
             SagaCompensated: The saga was rolled back, whether or not the step had succeeded.
             SagaCompensationFailed: The same, and the rollback needs an operator.
-            NoStepResponseError: The step was skipped, or the saga continued without its response.
+            NoStepResponseError: The step was skipped or timed out, its fan-out has no such item, the saga continued
+                without its response, or retention has purged the saga.
             WaitTimeoutError: The timeout expired. The saga keeps running.
             InvalidRequestError: The saga has no such step.
             PermissionDeniedError: The response can hold sensitive fields, and the caller may not call its service.

@@ -70,7 +70,14 @@ class OpenSaga(DrivenSaga):
     ) -> AsyncGenerator[SagaEffect[U]]:
         """Record an effect that the block performs itself, such as an HTTP request.
 
-        If the block or the client fails before `done` or `reject`, the outcome is unknown and the saga rolls back.
+        If the block or the client fails before `done` or `reject`, the outcome is unknown and the saga rolls back. With
+        `by_key`, the compensation then runs and the saga is marked `unproven`. Otherwise an `OUTCOME_UNKNOWN` dead
+        letter opens. To resolve it as `HAPPENED`, an operator passes the compensation's request as the response. A
+        report that comes too late opens a `LATE_REPORT` dead letter, and `amends saga get --json` shows its request.
+
+        Blocks with one name are one effect. A second block waits for the first and gets its result in
+        `effect.recorded`, so number the names in a loop. If a task is cancelled before its block begins, the effect
+        counts as rejected.
 
         Args:
             name: The step's name, as for `call`.
@@ -101,6 +108,7 @@ class OpenSaga(DrivenSaga):
         """Claim steps of an earlier run without requesting them again, so that the commit keeps them.
 
         Use it with `resume` where your code skips finished work. Names that the saga does not have are ignored.
+        Read-only and rejected steps need no claim. A call that this run cancelled and never repeated does need one.
         """
         for name in cast("tuple[object, ...]", names):
             if not isinstance(name, str):

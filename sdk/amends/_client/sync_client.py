@@ -140,9 +140,10 @@ class SyncSagaClient:
     ) -> SyncSagaHandle[Out]:
         """Start a saga and return its handle once the saga is durable.
 
-        Repeating a start with the same id and input returns the existing saga. The first start registers the
-        definition, and each saga keeps the version that it started with. The current OpenTelemetry trace context and
-        up to 4 KiB of baggage are sent along.
+        Repeating a start with the same id, definition name, input and metadata returns the existing saga. Labels and
+        the definition's version are not compared, and neither is metadata that retention has removed. The first start
+        registers the definition, and each saga keeps the version that it started with. The current OpenTelemetry trace
+        context and up to 4 KiB of baggage are sent along.
 
         Args:
             saga: The definition to run, or the name of a registered definition, whose default version runs.
@@ -150,7 +151,10 @@ class SyncSagaClient:
             saga_id: A UUID or a string that matches `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Prefer an id that you can
                 derive again after a crash, such as "order-1042". None generates a UUIDv7.
             labels: Up to 16 labels to filter by. Keys match `[a-z][a-z0-9_.-]{0,62}`; values have up to 256 characters.
-            metadata: Up to 16 headers for every call, such as a tenant id. Reserved and credential names are refused.
+            metadata: Up to 16 headers of 2,048 bytes in all, for every call, such as a tenant id. Names are like label
+                keys, and values are printable ASCII. Reserved, `-bin` and credential names are refused. A static
+                participant's configured header of the same name wins. The values are encrypted at rest like payloads,
+                and are left out of traces.
             output: With a name, the class of the saga's output. Without it, an output stays a `google.protobuf.Any`.
 
         Raises:
@@ -159,7 +163,7 @@ class SyncSagaClient:
             DefinitionNotFoundError: No registered definition has this name.
             InvalidDefinitionError: The coordinator rejected the definition.
             InvalidRequestError: The id, labels or input are invalid.
-            SagaIdInUseError: A saga with a different definition or input has this id.
+            SagaIdInUseError: A saga with a different definition, input or metadata has this id.
             CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
         """
         return SyncSagaHandle(
@@ -222,14 +226,21 @@ class SyncSagaClient:
         with client.open("order-1042", resume="rerun") as saga:
             reservation = saga.call("reserve", reserve(Item("tea")))
 
-    Leaving the block normally commits. An exception rolls the saga back and then propagates.
+    Leaving the block normally commits. An exception rolls the saga back and then propagates. The coordinator
+    stores the exception's type but not its message, which may hold secrets. If the rollback needs an operator, the
+    exception gets a note that says so. Cancellation and Ctrl-C roll back too, but wait at most 2 s for each last
+    request. If the block catches an error of its own `commit` or `abort`, the end of the block repeats that
+    request.
 
     Args:
         saga_id: As for `start`.
-        name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga".
+        name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga". A token needs
+            a grant for that definition, and a `calls` grant for the steps' services.
         idle_timeout: The saga rolls back this long after the client's last heartbeat.
         saga_timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
-        wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely.
+        wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely. When it expires,
+            `commit` and `abort` raise `WaitTimeoutError`, or the block's own exception propagates. The saga
+            continues either way.
         labels: As for `start`.
         metadata: As for `start`.
         resume: Take over the saga if it exists. Finished steps then return their recorded results. "rerun" is for
@@ -253,6 +264,10 @@ class SyncSagaClient:
             saga.commit()
 
     Leaving the block decides nothing, even after an exception. Only `commit`, `abort` and the timeouts do.
+
+    A commit does not wait for other clients. It raises `StepsOpenError` while one of their steps runs, and their
+    later steps raise `SagaNotRunningError`. There is no `effect`, because an effect needs a single driver.
+    `open(resume="rerun")` becomes that driver, and shuts every attached client out for good.
 
     Args:
         saga_id: As for `start`.
@@ -398,6 +413,8 @@ class SyncSagaHandle(Generic[Out]):
     def step_response(self, step: Any, response: Any = None, *, timeout: timedelta | None = None) -> Any:
         """Wait for one step's response while the saga goes on. A later failure can still undo the step.
 
+        This never returns a response that a rollback has begun to undo. It waits for that rollback to end, and raises.
+
         Args:
             step: The step, or its name. An item of a `for_each` step is "{name}.{N}".
             response: The response's class. Required if the handle knows its saga only by name.
@@ -406,7 +423,8 @@ class SyncSagaHandle(Generic[Out]):
         Raises:
             SagaCompensated: The saga was rolled back, whether or not the step had succeeded.
             SagaCompensationFailed: The same, and the rollback needs an operator.
-            NoStepResponseError: The step was skipped, or the saga continued without its response.
+            NoStepResponseError: The step was skipped or timed out, its fan-out has no such item, the saga continued
+                without its response, or retention has purged the saga.
             WaitTimeoutError: The timeout expired. The saga keeps running.
             InvalidRequestError: The saga has no such step.
             PermissionDeniedError: The response can hold sensitive fields, and the caller may not call its service.

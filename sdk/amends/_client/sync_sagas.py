@@ -85,7 +85,11 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
             price = saga.call("reserve", reserve(Item("tea")))
 
         The same name and request return the recorded result without a second call. Interrupting the wait does not
-        cancel the step.
+        cancel the step; repeat the call to get its result. For the order of a rollback, the step depends on every step
+        that had finished when it was added.
+
+        If the outcome stays unknown, the saga rolls back. With `on_unknown=OnUnknown.PARK`, the step waits for an
+        operator instead, and the saga continues only if the operator resolves it as `HAPPENED`.
 
         Args:
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
@@ -100,7 +104,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
             StepRejected: The step had no effect. The saga can continue.
             SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
             StepNameInUseError: The name was used with another request.
-            TooManyStepsError: The saga is at its step limit.
+            TooManyStepsError: The saga is at its limit of steps or of payload bytes. It stays open.
         """
         given: Any = {"compensation": compensation, "lookup": lookup, "undo": undo, **options}
         return self._loop.run(lambda: self._async.call(name, method, request, **given))
@@ -167,7 +171,14 @@ class SyncOpenSaga(SyncDrivenSaga[OpenSaga]):
     ) -> Generator[SagaEffect[U]]:
         """Record an effect that the block performs itself, such as an HTTP request.
 
-        If the block or the client fails before `done` or `reject`, the outcome is unknown and the saga rolls back.
+        If the block or the client fails before `done` or `reject`, the outcome is unknown and the saga rolls back. With
+        `by_key`, the compensation then runs and the saga is marked `unproven`. Otherwise an `OUTCOME_UNKNOWN` dead
+        letter opens. To resolve it as `HAPPENED`, an operator passes the compensation's request as the response. A
+        report that comes too late opens a `LATE_REPORT` dead letter, and `amends saga get --json` shows its request.
+
+        Blocks with one name are one effect. A second block waits for the first and gets its result in
+        `effect.recorded`, so number the names in a loop. If a task is cancelled before its block begins, the effect
+        counts as rejected.
 
         Args:
             name: The step's name, as for `call`.
@@ -199,6 +210,7 @@ class SyncOpenSaga(SyncDrivenSaga[OpenSaga]):
         """Claim steps of an earlier run without requesting them again, so that the commit keeps them.
 
         Use it with `resume` where your code skips finished work. Names that the saga does not have are ignored.
+        Read-only and rejected steps need no claim. A call that this run cancelled and never repeated does need one.
         """
         self._loop.call(lambda: self._async.keep(*names))
 

@@ -45,7 +45,8 @@ class Retry:
     """The retry policy of a call.
 
     Delays double from `initial_delay` to `maximum_delay`. Half of each delay is random jitter. Each duration has two
-    defaults: the first for actions up to and including the pivot, the second for all other calls.
+    defaults: the first for actions up to and including the pivot, the second for all other calls. The first limit
+    that is reached ends the retries.
     """
 
     initial_delay: timedelta | None = None
@@ -55,7 +56,10 @@ class Retry:
     total_timeout: timedelta | None = None
     """How long to keep retrying, at most 30 days. Defaults: 30 s, 1 h."""
     maximum_refusal_count: int | None = None
-    """Stop after this many definite rejections, from 1 to 10,000. Default: 10."""
+    """Stop after this many rejections of a call that must succeed, or wiring faults of any call.
+
+    From 1 to 10,000. Default: 10.
+    """
     maximum_attempts: int | None = None
     """Stop after this many sent attempts, from 1 to 10,000. An unknown outcome stays unknown. Default: no limit."""
 

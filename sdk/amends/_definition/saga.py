@@ -159,7 +159,9 @@ class Saga(Generic[In, Out]):
                 days. Default: 1 h, plus the timeouts of the children that it waits for one after another.
             compensation_failure_policy: Default: `CONTINUE`.
             built_by: The service that runs the constructor of the input's class, and of each signal's class, on a
-                payload that is sent as JSON. Its validators and default factories then run as in plain Python.
+                payload that is sent as JSON. Its validators and default factories then run as in plain Python. They
+                refuse a payload by raising `ValueError`, and must have no side effects. While the service is down, a
+                JSON start fails with `BUILDER_UNAVAILABLE`.
         """
         check_identifier("saga", name)
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
@@ -391,8 +393,10 @@ class Saga(Generic[In, Out]):
     ) -> Step[Req, Res]:
         """Add a step after the point of no return that is retried until it succeeds.
 
-        With `best_effort`, a rejection or a spent retry budget marks the step failed, and the saga continues. See
-        `step` for the other arguments.
+        With `best_effort`, a rejection or a spent retry budget marks the step failed, and the saga continues. The
+        default budget is then 30 s, and an outage of the service spends it too. A call that got no answer may still
+        have taken effect. The failure appears in `Committed.failed_steps`, in `amends saga get`, in the trace and as a
+        warning in the log. See `step` for the other arguments.
         """
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
@@ -463,7 +467,8 @@ class Saga(Generic[In, Out]):
 
         `items` is a repeated field of the input or a response, with at most 1,000 items. `concurrency` bounds both
         the actions and the compensations. It is at most 64, and 8 by default. If either call is a saga, the limit and
-        the default are 1,000. See `step` and `retriable` for the other arguments.
+        the default are 1,000. For items that have no compensation, pass `kind="read_only"` or `kind="retriable"`. See
+        `step` and `retriable` for the other arguments.
         """
         where = f"step {name!r}"
         source = data_source(items, f"{where}: items")
@@ -535,8 +540,9 @@ class Saga(Generic[In, Out]):
             duration: A `timedelta` of at least 1 ms, or a reference to a `timedelta` or `Duration` field. The fixed
                 sleeps along one path must total less than the saga's timeout.
             until: In place of `duration`, a reference to a `datetime` or `Timestamp` field. A past time ends the sleep
-                at once. With either reference, the step fails if the field is unset or the time is beyond the saga's
-                timeout. Past the point of no return, a sleep postpones that timeout and may last up to 366 days.
+                at once, as does a length of zero or less. With either reference, the step fails if the field is unset
+                or the time is beyond the saga's timeout. Past the point of no return, a sleep postpones that timeout
+                and may last up to 366 days.
             after: As in `step`.
             when: As in `step`.
         """
@@ -562,9 +568,12 @@ class Saga(Generic[In, Out]):
             name: As in `step`.
             message: The signal's class: a protobuf message, a dataclass, a `TypedDict` or a Pydantic model.
             timeout: How long to wait. Default and maximum: the saga's timeout.
-            on_timeout: With "fail", the saga rolls back or, past the point of no return, needs an operator. With
-                "continue", it goes on, later steps can test `Step.timed_out`, and `timeout` counts like a `sleep`.
-            rejected_if: Rejects the step if the signal matches, as in `lambda decision: not_(decision.approved)`.
+            on_timeout: With "fail", the saga rolls back with `SIGNAL_TIMED_OUT` or, past the point of no return, needs
+                an operator. With "continue", it goes on, later steps can test `Step.timed_out`, and `timeout` counts
+                like a `sleep`. A step or output that then read the signal would take an empty value for an answer. So
+                it must be guarded by `when=is_set(...)`, or receive the value in a field that can be None or unset.
+            rejected_if: Rejects the step with `SIGNAL_REJECTED` if the signal matches, as in
+                `lambda decision: not_(decision.approved)`.
             after: As in `step`.
             when: As in `step`.
             best_effort: After a timeout or rejection, mark the step failed and continue without the signal.
@@ -595,8 +604,12 @@ class Saga(Generic[In, Out]):
             reply = offer.wait_for_first("reply", Reply, timeout=timedelta(days=1), on_timeout="continue")
             offer.step("book", book(not_none(reply.response.accepted)), when=is_set(reply.response.accepted))
 
-        The answers are the `| None` fields of a Python class, or the members of a protobuf message's oneof. A signal
-        that does not set exactly one is refused, and the step keeps waiting. See `wait_for` for the arguments.
+        The answers are the `| None` fields of a Python class, whose default, if any, must be None. In a protobuf
+        message they are the members of its one oneof, or else the fields with presence. Other fields, such as the
+        sender's name, may accompany any answer. `0`, `""`, `[]` and `False` are answers too.
+
+        A signal that does not set exactly one answer is refused, and the step keeps waiting. See `wait_for` for the
+        arguments.
         """
         where = f"step {name!r}"
         kind = descriptor_of(_message_class(f"{where}: message", message))
@@ -628,8 +641,11 @@ class Saga(Generic[In, Out]):
             ready = vm.poll("ready", GetOperation(name=create.response.name), until=lambda operation: operation.done)
 
         `timeout` limits the polling, and does not count outages. Its default and maximum is the saga's timeout. When it
-        expires, the saga rolls back or, past the point of no return, needs an operator. With `best_effort`, the step
-        only fails. `call_timeout` limits one call.
+        expires, the saga rolls back with `POLL_TIMED_OUT` or, past the point of no return, needs an operator. With
+        `best_effort`, the step only fails. `call_timeout` limits one call.
+
+        A rollback does not wait for the operation. The compensation of the step that started it must cancel it, or
+        fail until it has finished. That compensation must also succeed if the operation created nothing.
 
         All polls have the same idempotency key, so the method must not replay an unfinished response. The barrier
         replays only a finished one. See `step` for the other arguments.

@@ -408,7 +408,7 @@ class ForEach(Step[Req, Res], Generic[Item, Req, Res]):
 
     @property
     def responses(self) -> list[Res]:
-        """A reference to the list of all responses, in item order."""
+        """A reference to the list of all responses, in item order. An item without a response is left out."""
         return self.collect(lambda response: response)
 
     def collect(self, select: Callable[[Res], T]) -> list[T]:

@@ -11,6 +11,20 @@ The check needs no record of earlier versions, so it also holds between a client
 
 The derived descriptors carry each field's default, format and constraints (`_shared.payloads.rules`), and each value
 carries marks (`_shared.payloads.marks`). With both, the coordinator reads a field as Python would.
+
+A validator runs once on each value, so what it did must reach every later reader:
+
+* The action's response reports a request that a validator changed. If that response is lost, the participant remembers
+  the last 256 requests of each step, or else validates the request again. If that fails, the lookup and compensation
+  still get the request, unless a validator would have changed it. In that case, or if a validator makes a new id each
+  time, an operator decides.
+* A binding may read a field of a request that no response has reported, as after a rejection. A service then builds
+  the request twice. If the results differ or the service is down, the binding fails.
+* `__post_init__` may set an attribute that is not a field. A string, number, UUID or date travels with the value. For
+  any other type, each reader runs `__post_init__` again, which must then leave the fields as they are.
+
+Services may each have their own class of one name, and a notebook may define a class again. An edited class counts as a
+moved one, and its message is named `module.edit_HASH.Class`. grpcurl and JSON definitions see one class per name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Converts between an object and its derived message."""
+"""Converts between an object and its derived message.
+
+Outside a union, a value of another type is converted if that loses nothing:
+
+* A number must keep its digits, as `2.0` does for an `int`, or `5` for a `Decimal`.
+* A `Decimal`, `UUID` or `date` takes the string that `str` would give, and an enum takes a member's value.
+* A list, tuple or set takes any sequence, or the keys or values of a dict. For a set, the items must differ.
+* A dict takes any mapping whose keys still differ after their conversion.
+"""
 
 from __future__ import annotations
 

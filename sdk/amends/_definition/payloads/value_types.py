@@ -28,7 +28,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     OffsetDatetime = datetime
-    """Annotates a `datetime` that keeps its UTC offset. A plain `datetime` arrives in UTC, maybe on another date."""
+    """Annotates a `datetime` that keeps its UTC offset, but not the name of its zone.
+
+    A plain `datetime` arrives in UTC, so `2027-03-01T20:00-08:00` is dated 2 March. The two annotations are different
+    types: a binding cannot join them, and a change from one to the other retypes the field.
+    """
 else:
     OffsetDatetime = NewType("OffsetDatetime", datetime)
 
