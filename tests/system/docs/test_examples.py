@@ -44,17 +44,12 @@ def test_embedded_script_resumes_and_is_repaired_with_the_cli(terminal):
 
 
 @pytest.mark.timeout(300)
-def test_trip_saga_type_checks_and_runs(terminal):
+def test_examples_type_check(terminal):
     terminal.copy(README, TUTORIAL, GUIDES / "participants.md", GUIDES / "remote-participants.md")
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.follow(GUIDES / "defining-sagas.md")
-    jobs = terminal.follow(GUIDES / "running-sagas.md")
-    for line in ("flight ← Cancel  succeeded", "hotel ← Cancel  succeeded", "apologise → Notify  succeeded"):
-        jobs["amends dev &"].wait_for(f"trip-Tokyo  {line}")
-    # The other typed examples are checked here because mypy's cache is now warm.
-    terminal.run("amends generate tickets.proto")
+    terminal.run("amends generate travel.proto tickets.proto")
     terminal.copy(GUIDES / "embedded.md")
-    terminal.run("mypy --strict trips.py agency.py async_server.py book.py remote.py theatre.py buy.py example.py")
+    terminal.run("mypy --strict trips.py agency.py async_server.py remote.py theatre.py buy.py example.py")
 
 
 def test_participant_servers_register_serve_and_deregister(terminal):

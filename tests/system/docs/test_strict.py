@@ -14,10 +14,10 @@ STAND_INS = {
     "separate-coordinator.md": {"ticket"},
     "child-sagas.md": {"shipment", "order"},
     "dead-letters.md": {"order"},
-    "defining-sagas.md": {"trip", "sale", "payout"},
     "load.md": {"notice"},
 }
 """The sagas whose pivot only prints or returns a fixed answer. They illustrate another feature."""
+NEEDS = {"recipes.md": [GUIDES / "defining-sagas.md"], "retries.md": [GUIDES / "defining-sagas.md"]}
 
 
 def sagas_in(files):
@@ -29,7 +29,7 @@ PAGES = [page for page in (README, *DOCS.glob("tutorial/*.md"), *GUIDES.glob("*.
 
 @pytest.mark.parametrize("page", sorted(PAGES), ids=lambda page: page.name)
 def test_sagas_of_a_page_pass(terminal, page):
-    terminal.copy(page)
+    terminal.copy(*NEEDS.get(page.name, ()), page)
     files, stand_ins = named_files(page), STAND_INS.get(page.name, set())
     terminal.environment["DATABASE_URL"] = "sqlite:///sagas.db"
     for proto in (name for name in files if name.endswith(".proto")):
