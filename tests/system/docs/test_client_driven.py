@@ -1,4 +1,4 @@
-"""Runs the client-driven guide."""
+"""Runs the guides to client-driven sagas."""
 
 import pytest
 
@@ -38,9 +38,10 @@ def terminal(tmp_path_factory):
         yield terminal
 
 
-def test_effect_and_matrix_examples(terminal):
+def test_resume_effect_and_matrix_examples(terminal):
+    terminal.follow(DOCS / "guides" / "resuming.md")
     terminal.write("rest.py", USE_THE_REST)
     lines = terminal.run("python rest.py").splitlines()
-    assert (*lines[:2], lines[-1]) == ("Committed", "Compensated", "True True False")
+    assert (*lines[:2], lines[-1]) == ("Committed", "Compensated", "True True True")
     for mail in ("paid 1000", "Sorry, your order failed.", "Please cancel wrapping job 7."):
         terminal.store.wait_for(mail)
