@@ -58,10 +58,13 @@ nav:
       - tutorial/separate-coordinator.md
   - Write sagas:
       - guides/defining-sagas.md
+      - guides/retries.md
       - guides/running-sagas.md
       - guides/control-flow.md
       - guides/child-sagas.md
       - guides/client-driven.md
+      - guides/resuming.md
+      - guides/recipes.md
       - guides/testing.md
       - guides/races.md
   - Write services:
@@ -97,7 +100,6 @@ nav:
       - guides/grpcurl.md
   - Concepts:
       - concepts/semantics.md
-      - concepts/child-sagas.md
       - concepts/failure-model.md
       - concepts/saga-states.md
       - concepts/alternatives.md
