@@ -1,4 +1,4 @@
-"""The rules between a saga and its children. `docs/concepts/child-sagas.md` states them for users.
+"""The rules between a saga and its children. `docs/reference/definitions.md` states them for users.
 
 The parent announces a child like any call. The engine's attempt makes sure that the child exists, aborts it if the
 parent rolls back, and returns its status. Such an attempt is idempotent, so it is repeated without a budget. The intent

@@ -1,4 +1,4 @@
-"""Calls that run another saga as a child, and their checks. The rules are in docs/concepts/child-sagas.md."""
+"""Calls that run another saga as a child, and their checks. The rules are in docs/reference/definitions.md."""
 
 from __future__ import annotations
 

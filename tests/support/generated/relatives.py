@@ -1,4 +1,4 @@
-"""The oracle's rules between a saga, its children and its dead letter handler, from docs/concepts/child-sagas.md.
+"""The oracle's rules between a saga, its children and its dead letter handler, from docs/reference/definitions.md.
 
 Each relative is first judged as a saga of its own, which proves its state from its rows. Its parent may then rely on
 that state.

@@ -41,7 +41,7 @@ LIMITS = {
     "Steps": [step_order.MAX_STEPS],
     "Size without descriptors": [response_size.DEFINITION_LIMIT_BYTES],
     "Timeout of a saga, a sleep or a wait for a signal": [waits.LONGEST_SAGA_US // durations.DAY_US],
-    "Generations of [child sagas](../concepts/child-sagas.md#limits), and descendants": [
+    "Generations of [child sagas](definitions.md#limits-of-a-family), and descendants": [
         plan.MAX_DEPTH,
         plan.MAX_DESCENDANTS,
     ],

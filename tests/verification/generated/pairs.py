@@ -3,7 +3,7 @@
 The two never take exactly the same time, because a child costs writes and sweeps. So time is divided into rounds. An
 event begins a round, sleeps and waits end shortly after that, and timeouts expire in the middle. Nothing races.
 
-The rules of docs/concepts/child-sagas.md decide which runs of steps can move. `Pair` and `_runs` say how.
+The rules of docs/reference/definitions.md decide which runs of steps can move. `Pair` and `_runs` say how.
 """
 
 from dataclasses import dataclass, replace

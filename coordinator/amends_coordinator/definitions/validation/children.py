@@ -1,4 +1,4 @@
-"""Validates the calls that are child sagas, and the `on_dead_letter` step. See docs/concepts/child-sagas.md."""
+"""Validates the calls that are child sagas, and the `on_dead_letter` step. See docs/reference/definitions.md."""
 
 from __future__ import annotations
 
