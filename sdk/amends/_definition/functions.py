@@ -277,6 +277,7 @@ class Service:
         The transaction commits after the function returns, together with the call's key and response, so do not call
         `commit()`. Any exception rolls it back. A repeated call gets the stored response, and the compensation runs
         only if the action happened. The step has `Guarantee.BARRIER`, and a lookup that reads the stored response.
+        `amends.barrier.transaction` has the rules for savepoints, rejections, outages and standbys.
 
         A step that opened `barrier.transaction` or `amends.django.atomic` itself can change to this decorator while
         its sagas run. If it did not declare `Guarantee.BARRIER`, deploy when none of its calls is in flight. The retry

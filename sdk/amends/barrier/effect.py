@@ -32,7 +32,9 @@ def effect(sessions: Callable[[], Any]) -> AbstractAsyncContextManager[Effect] |
     * Lookup: the block runs if the action started and has no recorded result. Return the action's response, or raise
       `Rejected(..., code=NOT_FOUND)`. `sealed=True` promises that the provider will never run the action.
 
-    After any other exception the effect stays started, and the coordinator retries.
+    After any other exception the effect stays started, and the coordinator retries. Two processes may run the block at
+    once, and the first result wins. Use `effect` in all three handlers, because `transaction` and `lookup` return
+    `ABORTED` for an action that has only started.
 
     The provider must remember idempotency keys for as long as a saga can run. It must also undo by key, in a way that
     blocks a late copy of the original request. If it cannot, declare the step's guarantee as `KEY`.

@@ -33,7 +33,16 @@ def transaction(sessions: Callable[[], Any]) -> AbstractAsyncContextManager[Any]
     A repeated call gets the stored reply, and the block is skipped. The barrier commits after the handler returns, so
     `session.commit()` raises; savepoints are allowed. Raising `Rejected` inside or after the block rolls the work back.
     For compensatable and pivot steps the rejection is recorded and final. Any other exception also rolls back, and the
-    coordinator retries.
+    coordinator retries. A rejection before the block, or with `await context.abort(...)`, is not recorded, so a delayed
+    duplicate can still succeed.
+
+    A step's `Codes` decide which rejections are recorded: those in `added_rejected` are, and those in
+    `removed_rejected` or `already_done` are not. A response that matches `rejected_if` is committed, and never undone.
+    Return it from inside the block, where the barrier has checked that no earlier attempt succeeded. A retriable or
+    read-only step runs the block again after such a response, and after one that does not end its poll.
+
+    With a synchronous standby, the reply waits until the standby has the row, so it survives a failover. A cancelled
+    wait is an unknown outcome with psycopg, psycopg2, asyncpg and pg8000.
 
     Args:
         sessions: A session factory for a PostgreSQL (READ COMMITTED) or SQLite database that has `TABLES`. In-memory

@@ -350,6 +350,9 @@ class StepContext:
     def action_response(self) -> Message | None:
         """The action's stored response, in a compensation whose barrier recorded the action. Otherwise None.
 
+        Read it inside the block. It is None if the action ran at another participant, or before the barrier was added.
+        Then undo by the request, or raise `Rejected`. Returning would count the step as undone.
+
         Raises:
             NotInStep: The action's proto module is not imported.
         """

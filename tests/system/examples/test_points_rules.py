@@ -1,4 +1,4 @@
-"""The Go participant and the barrier guide's Python example give the same responses to the same calls."""
+"""The Go participant and the Python servicer give the same responses to the same calls."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import uuid
 from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from importlib.util import module_from_spec, spec_from_file_location
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING
 
 import grpc
 import pytest
@@ -16,22 +15,18 @@ import pytest_asyncio
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from amends import ParticipantServer, barrier
+from points.service import Base, Points
 from points.v1.points_pb2 import GiveBackResponse, SpendResponse
 from tests.support.barrier.go_points import built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, Metadata, PointsDatabase, Refused, Step
-from tests.support.docs.pages import CHECKOUT, named_files
 from tests.support.nginx import nginx
 from tests.support.participant.serving import NO_COORDINATOR
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Generator
+    from collections.abc import AsyncGenerator, Generator
     from pathlib import Path
 
-    from sqlalchemy.ext.asyncio import AsyncSession
-    from sqlalchemy.orm import DeclarativeBase
-
-    from points.v1.points_pb2_grpc import PointsServiceServicer
     from tests.support.postgres import PostgresServer
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600), pytest.mark.slow]
@@ -82,7 +77,7 @@ async def _served(
 ) -> AsyncGenerator[Served]:
     name, data = postgres.create_database(), tmp_path_factory.mktemp("points")
     database = postgres.url(name)
-    serving = in_go(database, data) if request.param == "go" else in_python(database, data)
+    serving = in_go(database, data) if request.param == "go" else in_python(database)
     async with serving as address, grpc.aio.insecure_channel(address) as channel:
         yield Served(channel, PointsDatabase(database), postgres, name, address)
     postgres.drop_database(name)
@@ -98,37 +93,17 @@ async def in_go(database: str, data: Path) -> AsyncGenerator[str]:
 
 
 @asynccontextmanager
-async def in_python(database: str, data: Path) -> AsyncGenerator[str]:
-    """Run the guide's example, which uses the SDK's barrier."""
-    example = shown_on_the_page(data)
+async def in_python(database: str) -> AsyncGenerator[str]:
+    """Run the Python servicer, which uses the SDK's barrier."""
     engine = create_async_engine(database.replace("postgresql://", "postgresql+psycopg://"))
     async with engine.begin() as connection:
-        for tables in (example.Base.metadata, barrier.TABLES):
+        for tables in (Base.metadata, barrier.TABLES):
             await connection.run_sync(tables.create_all)
     server = ParticipantServer("points", coordinator=NO_COORDINATOR, port=0)
-    server.add(example.Points(async_sessionmaker(engine)))
+    server.add(Points(async_sessionmaker(engine)))
     async with server:
         yield f"127.0.0.1:{server.port}"
     await engine.dispose()
-
-
-class Example(Protocol):
-    """The module that the page shows."""
-
-    Base: type[DeclarativeBase]
-    Points: Callable[[async_sessionmaker[AsyncSession]], PointsServiceServicer]
-
-
-def shown_on_the_page(folder: Path) -> Example:
-    """Write the guide's module to a file and load it."""
-    file = folder / "points_service.py"
-    file.write_text(named_files(CHECKOUT / "docs" / "guides" / "barrier.md")[file.name])
-    found = spec_from_file_location("points_service", file)
-    assert found is not None
-    assert found.loader is not None
-    module = module_from_spec(found)
-    found.loader.exec_module(module)
-    return cast("Example", module)
 
 
 async def test_once_per_key(served: Served) -> None:
