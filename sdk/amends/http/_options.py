@@ -29,25 +29,38 @@ class SendOptions(TypedDict, total=False):
     `json`, `data`, `content`, `files`, `params`, `headers`, `auth` and `timeout` mean what they mean in httpx.
 
     Attributes:
-        succeeded: More statuses that mean success for this API, such as `{202}`, in any kind of call. Every other 2xx
-            status is a success anyway.
+        succeeded: More statuses that mean success for this API, such as `{202}`, in any kind of call. It also takes a
+            redirect or a 4xx status, but none that proxies commonly send, such as 404. Every other 2xx status is a
+            success anyway. By default a 202 is an unknown outcome, so the request is repeated until the API gives a
+            final answer. An action with `key_header=None` is not repeated after a 202, because that would do the work
+            twice.
         rejected: The 4xx statuses that this API defines as refusals, each with its reason. Or a predicate, which gets
-            each 4xx response except 429. It returns whether the response is a refusal, or the refusal's reason.
+            each 4xx response except 429. It returns whether the response is a refusal, or the refusal's reason as a
+            short identifier. A predicate that raises, as on a proxy's HTML page, does not match. In a lookup, a
+            matching 404 or 410 means that the action has not run.
         sealed: The refusals that the API stores under the idempotency key, as statuses or a predicate. Only these count
-            after an attempt with an unknown outcome.
+            after an attempt with an unknown outcome. Do not list answers that the API gives before it reads the key,
+            such as most validation errors.
         gone: A predicate that tells the API's own 404 or 410 from a proxy's. If it matches, a compensation gets the
-            response, and a lookup reports that the action has not run. An action ignores it, and logs a warning.
-        polled: Return a 202 response to an action, because the saga polls for the result.
+            response, and a lookup reports that the action has not run. An action ignores it, and logs a warning. An
+            action that deletes something passes the predicate as `rejected`, and catches `Rejected`.
+        polled: Return a 202 response to an action, because the saga polls for the result. Pass it in the polling step
+            too, if the API answers 202 while it works.
         name: Gives this write a key of its own. A handler needs one for each write but one. Use the same name for the
-            same write on every attempt.
-        use_action_key: Send the action's key, so that a compensation or lookup can repeat the action's request.
-        key_lifetime: How long the API remembers a key. A request that would repeat an older key is not sent.
+            same write on every attempt. Writes are not numbered, because a retry that skips one would shift the keys.
+        use_action_key: Send the action's key, so that a compensation or lookup can repeat the action's request. In the
+            action, it changes nothing.
+        key_lifetime: How long the API remembers a key. A request that would repeat an older key is not sent, and its
+            outcome is unknown. Check the API yourself, and then resolve the dead letter.
         key_header: The header for the key, "Idempotency-Key" by default. None sends no key.
         deadline_header: The header for the milliseconds left, "Request-Timeout-Ms" by default. None sends none.
-        read_only: Whether the request changes nothing. By default that is true of GET, HEAD, OPTIONS and TRACE.
+        read_only: Whether the request changes nothing. By default that is true of GET, HEAD, OPTIONS and TRACE. Such
+            a request carries no key.
         ignore_database_writes: The step's earlier Django or SQLAlchemy writes may stay if it is refused, as for a log
-            or a cached token. Otherwise a refused step that made them is compensated.
-        effect: The effect of a client-driven saga that this request performs.
+            or a cached token. Otherwise a refused step that made them is compensated. To say this of every request,
+            pass it to `Service` or `saga.effect`, or set it as a class attribute of a gRPC servicer.
+        effect: The effect of a client-driven saga that this request performs. Nothing retries an effect, so a request
+            that was refused or not executed rejects it. The message of that `StepRejected` starts with the reason.
     """
 
     succeeded: Collection[int] | None

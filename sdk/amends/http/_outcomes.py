@@ -1,4 +1,4 @@
-"""Decides what one exchange proves. The table is in docs/guides/http.md.
+"""Decides what one exchange proves. The docstring of `send` lists the outcomes.
 
 Messages are stored with the saga, so they name only the method, the origin and the status. A path, a query, a header, a
 body or the text of an httpx error may hold a secret.
@@ -50,7 +50,8 @@ class HttpRejected(Rejected):
     """The API refused the request, as `rejected=` defines it. Let it propagate to reject the step.
 
     Attributes:
-        response: The API's response.
+        response: The API's response. It holds about the first MiB of the body, or none if the body timed out or cannot
+            be decoded.
     """
 
     response: httpx.Response
@@ -60,7 +61,7 @@ class HttpOutcomeUnknownError(OutcomeUnknownError):
     """The request may have had an effect. Let it propagate, and the coordinator retries, looks up or compensates.
 
     Attributes:
-        response: The response, or None if none arrived.
+        response: The response, or None if none arrived. An error's body is limited as for `HttpRejected`.
         rejection: The rejection that this error replaces because the step had written something, or None.
     """
 

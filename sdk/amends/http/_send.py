@@ -63,7 +63,13 @@ def send(client: Any, method: str, url: httpx.URL | str, **options: Unpack[SendO
     """Send one request with the step's idempotency key, deadline and trace context. Await it for an `AsyncClient`.
 
     The request is sent at most once, and no redirect is followed. Let the exceptions propagate: each reports its
-    outcome to the coordinator. In an effect, `StepRejected` replaces the first three.
+    outcome to the coordinator. In an effect, `StepRejected` replaces the first three. Their messages are stored with
+    the saga, so they name the method, the host and the status, and never a path, query, header or body.
+
+    An error that the client raises before it sends anything, as for a body that is not JSON, is passed on. If it leaves
+    the handler, it counts as a `WiringFault`, or as `TryLater` for a network error.
+
+    The request carries `traceparent` and `tracestate`, but no baggage.
 
     Args:
         client: An `httpx.AsyncClient`, or an `httpx.Client` in sync code. Those of httpx2 work too.
@@ -72,12 +78,15 @@ def send(client: Any, method: str, url: httpx.URL | str, **options: Unpack[SendO
         **options: See `SendOptions`.
 
     Returns:
-        A response whose body has been read. It is 2xx or in `succeeded`, or for a compensation matches `gone`.
+        A response whose body has been read. It is 2xx but not 202, or it is accepted by `succeeded`, `polled` or, in a
+        compensation, `gone`.
 
     Raises:
         HttpRejected: The response matches `rejected`.
-        TryLater: There was no connection, or the status is 429.
-        WiringFault: The URL, a header or the credentials are invalid, or the step's barrier cannot guard the write.
+        TryLater: There was no connection to the API or its token endpoint, or the status is 429, or 403 with
+            `Retry-After`.
+        WiringFault: The status is 401, 403, 407 or 511. Or the URL, a header or the credentials are invalid, or the
+            step's barrier cannot guard the write.
         HttpOutcomeUnknownError: Anything else happened, or the request was refused after another write of this step.
         NotInStep: No step is running, and `effect` is not given.
         TypeError: An argument has the wrong type. Nothing was sent.

@@ -13,6 +13,15 @@ pytestmark = pytest.mark.slow
 
 GUIDES = DOCS / "guides"
 GRPCURL = shutil.which("grpcurl") or shutil.which(CHECKOUT / ".tools/bin/grpcurl")
+SERVER = """
+import asyncio
+from amends import ParticipantServer
+from hotels import hotels
+
+server = ParticipantServer("hotels", coordinator="localhost:7070")
+server.add(hotels)
+asyncio.run(server.serve())
+"""
 CLIENT = """
 import asyncio
 from amends import Saga, SagaClient
@@ -117,6 +126,9 @@ class HotelApi(BaseHTTPRequestHandler):
             self.server.bookings.append(city)
             self.reply(500)
 
+    def do_GET(self):
+        self.reply(404, error="no_such_booking")
+
     def do_DELETE(self):
         city = self.path.rpartition("/")[2]
         if city == "Proxied" and self.is_first(self.path):
@@ -147,7 +159,8 @@ def bookings(terminal):
     terminal.environment["no_proxy"] = "127.0.0.1,localhost"
     terminal.copy(GUIDES / "http.md")
     terminal.serve("amends dev")
-    terminal.serve("python hotels.py")
+    terminal.write("serve.py", SERVER)
+    terminal.serve("python serve.py")
     return api.bookings
 
 
