@@ -57,9 +57,15 @@ CONNECTION_LOST = "The NATS connection is down"
 class NatsPublisher:
     """A JetStream publisher for `Relay`. It connects on first use and reconnects when the connection closes.
 
+    Each topic is a subject, and needs an existing stream. JetStream drops a redelivery only within that stream's
+    `duplicate_window`. To survive a power loss, use three replicas or `sync_interval: always`.
+
+    A message has the event's own headers, `traceparent`, `Nats-Msg-Id`, `content-type` and `amends-key`. It has
+    `amends-type` for a protobuf payload, and `amends-saga-id` and `amends-step` if a step published it.
+
     Args:
         connect: One or more server URLs. To set credentials or TLS, pass a function that connects: `lambda:
-            nats.connect(url, user_credentials=path)`.
+            nats.connect(url, user_credentials=path, allow_reconnect=False)`.
         stream: The stream that must store every event. None accepts any stream.
     """
 

@@ -26,7 +26,8 @@ class Relay(BaseRelay):
 
     Several processes may run a relay for one outbox. The lease holder delivers while the others poll. Leaving the block
     waits up to `publish_timeout` for events in flight, and the rest stay in the outbox. During a database or broker
-    outage, the relay logs warnings and retries.
+    outage, the relay logs warnings to `amends.outbox` and retries. With a synchronous standby, it delivers an event
+    only after the standby has it. A process that does nothing else can await `run()`.
 
     Args:
         sessions: An `async_sessionmaker` or `sessionmaker` for the participant's database.

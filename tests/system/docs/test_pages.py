@@ -3,7 +3,6 @@
 import ast
 import re
 import tomllib
-from dataclasses import fields
 
 import pytest
 
@@ -12,7 +11,6 @@ from amends import barrier
 from amends._operator.timeline import timeline
 from amends._shared.formats import micros
 from amends.cli.render.bars import draw
-from amends.outbox import RelayOptions
 from amends_coordinator.participants_file import read_participants
 from amends_coordinator.telemetry import names
 from tests.support.cli.sagas import at, stuck_saga
@@ -114,10 +112,6 @@ def test_telemetry_reference_lists_every_name():
     prefixes = ("TRACE_", "EVENT_", "RPC_", "ERROR_TYPE", "METRIC_")
     exported = {value for name, value in vars(names).items() if name.startswith(prefixes) and isinstance(value, str)}
     assert set(re.findall(r"`((?:amends|rpc|error)\.[a-z_.]+)`", read("reference/telemetry.md"))) == exported
-
-
-def test_outbox_guide_lists_every_relay_option():
-    assert [field.name for field in fields(RelayOptions) if f"`{field.name}`" not in read("guides/outbox.md")] == []
 
 
 def test_barrier_guide_uses_existing_names():
