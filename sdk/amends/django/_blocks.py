@@ -150,6 +150,12 @@ def atomic(using: Any = None, *, unguarded: Collection[str] = ()) -> Any:
     block rolls the work back. For compensatable and pivot steps the rejection is recorded and final. Any other
     exception also rolls back, and the coordinator retries.
 
+    Catch `IntegrityError` around an inner block. A broken deferred constraint fails the commit, which is an unknown
+    outcome. If SQLite stays locked for its `timeout`, the block does not run, and the coordinator retries.
+
+    `on_commit` hooks run after the commit and before the reply. An exception in one is logged and skips the later
+    hooks, but the step still succeeds. `ATOMIC_REQUESTS` does not apply to handlers.
+
     Args:
         using: The alias of a PostgreSQL or SQLite database. By default, the routers choose it for the `amends` app.
         unguarded: Other aliases that the handler may write to. Those writes can repeat, and remain after a rollback.

@@ -48,6 +48,9 @@ def start_saga(
     This inserts an outbox row, which a `Relay` delivers after the commit. Rolling back an enclosing savepoint discards
     it. In `effect`, the start commits with the step's result. See `SagaClient.start` for the other arguments.
 
+    Turning autocommit off counts as a transaction. If the only transaction is a `TestCase`'s, this issues a
+    `RuntimeWarning`, because the call would fail in production. Where warnings are errors, it logs the message instead.
+
     Args:
         using: The alias of the transaction's database. By default, it is that of the current barrier, or the routers
             choose it for the `amends` app. Each database needs its own relay.
