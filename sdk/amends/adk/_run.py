@@ -255,7 +255,11 @@ def current_run() -> Run:
 
 
 def current_saga() -> OpenSaga:
-    """Return the saga of the enclosing `SagaSequence`, for your own tools, callbacks and agents."""
+    """Return the saga of the enclosing `SagaSequence`, for your own tools, callbacks and agents.
+
+    Add steps with its `call`, `effect` and `on_compensated`. Their names must match `[a-z][a-z0-9_]{0,63}`, so convert
+    data such as `TEA-42` to `tea_42` first.
+    """
     return current_run().saga
 
 

@@ -1,6 +1,8 @@
 """Tests the names and texts of `_internals` on real agents, so that a changed ADK is refused before it commits wrongly.
 
 `TASK_COMPLETED` has no test, because only a live connection reads it. An agent that does not call it rolls back.
+
+Its runs appear in ADK's traces under the app `amends_self_check`.
 """
 
 from __future__ import annotations

@@ -104,6 +104,19 @@ class SagaSequence(NodeAgent):
     open while a question to the user has no answer. The last event sets the state keys `saga_id`, `saga_status`
     ("committed", "compensated" or "compensation_failed"), `saga_reason` and `saga_unproven`. In a `Workflow`, the
     status is the route.
+
+    The first event sets `saga_id` and the status "running". If the outcome is unknown, as in a long coordinator outage,
+    the sequence raises and the status stays "running". The `amends.adk` logger gives the reason for each unproven
+    commit.
+
+    `saga_abort` is ignored if it is empty, or left from an earlier invocation or saga. A guard may set it in this
+    invocation before the sequence starts. Beside a concurrent saga it rolls back only its own, unless the code assigns
+    to `session.state` directly. With `resume=True`, a custom agent that comes last may set `end_invocation`.
+
+    The saga's id derives from the session, the invocation and the sequence's name. So a retry with the same
+    `invocation_id` does not repeat a saga that has committed. The saga has the labels `adk.session` and
+    `adk.invocation`. Under `run_live`, each `LlmAgent` must end by calling `task_completed`, as under ADK's
+    `SequentialAgent`.
     """
 
     coordinator: SagaClient | str = Field(exclude=True)
@@ -120,11 +133,18 @@ class SagaSequence(NodeAgent):
     log step "charge_log".
     """
     reset_keys: Sequence[str] = ()
-    """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts."""
+    """State keys that record one order's progress, such as "paid". Each saga sets them to None when it starts.
+
+    The key is then present, so write `state.get("reserved") or []`, not `state.get("reserved", [])`. A failed saga's
+    values stay readable until the next one starts.
+    """
     pivot: Callable[[Mapping[str, Any]], Call[Any, Any]] | None = Field(default=None, exclude=True)
     """Builds, from the session state, a step that follows the agents and cannot be undone. It may be rejected."""
     then: Callable[[Mapping[str, Any]], Sequence[Call[Any, Any]]] | None = Field(default=None, exclude=True)
-    """Builds the last steps, such as notifications. Each is retried until it succeeds."""
+    """Builds the last steps, such as notifications. Each is retried until it succeeds.
+
+    It gets the session state, as in `then=lambda state: [notify(Receipt(**state["parcel"]))]`.
+    """
     after_commit: list[BaseAgent] = Field(default_factory=list[BaseAgent])
     """Agents that run once the saga has committed. If one fails, the state key `saga_after_error` says why."""
     after_rollback: list[BaseAgent] = Field(default_factory=list[BaseAgent])
@@ -166,7 +186,7 @@ class SagaSequence(NodeAgent):
                 agent.action.check_compensation()
 
     def clone(self, update: Mapping[str, Any] | None = None) -> Self:
-        """Copy the sequence with all its agents."""
+        """Copy the sequence with all its agents. The copy shares the steps and the client."""
         lists = {"after_commit": self.after_commit, "after_rollback": self.after_rollback}
         copies = {name: [each.clone() for each in agents] for name, agents in lists.items()}
         copied = super().clone({**copies, **(update or {})})

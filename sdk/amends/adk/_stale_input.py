@@ -1,4 +1,12 @@
-"""The session state as steps may read it: without the outputs of earlier orders, and with sensitive fields."""
+"""The session state as steps may read it: without the outputs of earlier orders, and with sensitive fields.
+
+An `output_key` of the sequence that this saga has not written counts as missing, also for `pivot` and `then`. A `user:`
+or `app:` key has its current value, unless the calling node or tool has set it. A `temp:` key keeps its new value after
+a resume, and the commit is unproven if the code above the sequence has changed it.
+
+A placeholder in an `instruction` gets the saga's own value, even if a concurrent saga has replaced that in the session.
+An instruction function reads the session as it is.
+"""
 
 from __future__ import annotations
 

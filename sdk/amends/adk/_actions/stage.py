@@ -69,6 +69,14 @@ def saga_stage(
 
     Input that is invalid, or left over from an earlier invocation, rolls the saga back. So does a rejection.
 
+    The stage reads a value as it was last changed, so a callback, a plugin or a custom agent can correct a plan. It
+    validates a changed plan again, but not an unchanged plan or response, so a validator changes a value only once. If
+    the key's writer is in the same loop, each turn needs a new value.
+
+    A confirmation shows the request with its generated defaults in `originalFunctionCall.args` of ADK's
+    `adk_request_confirmation` call. The approved request is the one that runs. Sensitive fields are not shown, so such
+    a request is built again after the answer. If it then differs in a visible field, the stage asks again.
+
     Args:
         step: A function step or a `Method`.
         input_key: The session state key that holds the request, as a dict or as JSON text. After the outcome, plain

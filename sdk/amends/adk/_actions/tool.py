@@ -48,6 +48,18 @@ def saga_tool(
     If an agent repeats a call that succeeded, nothing runs and it gets `{"already_done": true, "result": ...}`. Invalid
     arguments are returned to the model as an error. Sensitive fields of the response are left out.
 
+    A call repeats another if the same agent gave the same tool equal arguments. A value from a `default_factory` is not
+    compared. A value that a callback or a plugin adds is compared only between different turns of the agent, so a
+    callback can give each turn its own item. A rejected call runs again. A call that ADK replays after a crash sends
+    its recorded request, and has its one effect.
+
+    The tool's schema has the fields' aliases, defaults and constraints. A response becomes JSON that a tool accepts
+    back: `bytes` as Base64, a `Decimal` as text and a set as a list. An integer from 2^53 up is text, because model
+    APIs round it. In untyped JSON, it is `{"$int": "digits"}`.
+
+    A confirmation shows the request in `toolConfirmation.payload`, and also in the hint if a callback has changed the
+    model's arguments. The approved request is the one that runs.
+
     Args:
         step: A function step or a `Method`.
         name: The tool's name. Default: the method's name in snake case.

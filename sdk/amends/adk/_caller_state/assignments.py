@@ -2,6 +2,9 @@
 
 The tasks of one node or tool share its `State`, and ADK starts a `run_node` call only after they have all assigned
 their values.
+
+Two concurrent sagas both roll back if they read a key that may be meant for only one. That happens if the code changed
+the value in place, assigned each item before it awaited any run, or gave both runs equal input.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Where a sequence runs in an app, which decides the saga that it continues and whether ADK can resume it."""
+"""Where a sequence runs in an app, which decides the saga that it continues and whether ADK can resume it.
+
+Without `resume="rerun"`, a changed number or list may be the position of a loop above the sequence. Among equal sagas,
+that position selects the open one, which is then unproven. If the position does not advance afterwards, the sequence
+raises instead of starting another saga.
+"""
 
 from __future__ import annotations
 

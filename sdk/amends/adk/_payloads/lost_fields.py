@@ -3,6 +3,8 @@
 Neither holds those fields, and a copy does not say where it came from. So a dict counts as a copy of a response or a
 plan if it has one of its visible fields and lacks a sensitive one. The request must then not leave that field unset.
 Nor may it hold the mask that a serializer has put in the field.
+
+A tool's arguments are not compared with that tool's own earlier responses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,18 @@
-"""Puts back what a session does not keep of an `output_schema` plan: its secrets and its excluded fields."""
+"""Puts back what a session does not keep of an `output_schema` plan: its secrets and its excluded fields.
+
+A session stores a `SecretStr` as a mask, and omits `exclude=True` fields and the values that `exclude_if` leaves out.
+These values return from the model's text, also after a pause. A stage drops the excluded fields that its request does
+not have.
+
+A value cannot return if it was generated and is not in the model's text, or if the plan:
+
+* was copied to another key;
+* has an edited list (for a secret, the list that holds it);
+* comes from an `AgentTool` or an earlier invocation; or
+* was written before a pause, by an agent that is neither in `sub_agents` nor in a custom agent's field.
+
+The saga then rolls back if a step reads the mask, or if its request leaves the excluded field unset.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The two directions are inverses. Bytes are Base64. An integer beyond 2^53 is text, because model APIs carry numbers as
 doubles. Computed fields are not used, because they may reveal secrets. A class's own serializer is used only where its
 output does not read back as the value, because it may be a mask.
+
+The marks of a `Field` inside `Annotated` make a field sensitive too, and `exclude_if` hides the values that it
+excludes.
 """
 
 from __future__ import annotations

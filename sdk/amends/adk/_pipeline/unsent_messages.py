@@ -1,4 +1,8 @@
-"""Finds the messages that a crash has left unsent in an app that ADK cannot resume."""
+"""Finds the messages that a crash has left unsent in an app that ADK cannot resume.
+
+Before a new order, their agents run on a copy of the session that lacks the later conversation, so only their stages
+have an effect.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The keys that the adapter writes to an event's `custom_metadata` and to a session's state."""
+"""The keys that the adapter writes to an event's `custom_metadata` and to a session's state.
+
+Events hold digests of state values, inputs, prompts and responses, by which restarted code is compared with its earlier
+run. The state key `saga_own_steps`, and an event without content, record each result of `current_saga()` that the
+user's code has received. Inside an `AgentTool`, `saga_written` holds digests of the values that the agents wrote.
+"""
 
 LOOP_EXIT = "temp:saga_loop_exit"
 """The state key that makes ADK emit the event of a repeated escalation."""

@@ -1,4 +1,9 @@
-"""Stores a step's response in the session state without its sensitive fields, and puts them back for later steps."""
+"""Stores a step's response in the session state without its sensitive fields, and puts them back for later steps.
+
+The state key `KEY:saga_step` names the step that holds those fields. They return to a response that is unchanged, has
+edited fields, or was copied unchanged to another key. They cannot return to one that has an edit in a list with
+sensitive fields, or that comes from another saga.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ later point of its record. It may skip a step because the step is done, or becau
 otherwise commits as unproven.
 
 The skipped steps are judged before the session records that their code has finished, so that no crash can hide them.
+
+Code has left its path if it follows a model's different answer to the same input, skips a step whose result it never
+got, leaves a sub-agent with a step unfinished, or adds a step before it returns to its earlier path.
 """
 
 from __future__ import annotations
