@@ -50,7 +50,8 @@ class GraphRun:
     Attributes:
         saga_id: The id of the saga.
         outcome: How the saga ended, or None while the graph is paused.
-        values: The graph's latest state. After a rollback, it is that of the failed run.
+        values: The graph's latest state. After a commit, it is the state that the saga committed. After a rollback,
+            it is that of the failed run.
         interrupts: The questions of a paused graph. A static breakpoint has none.
         error: The exception that caused the rollback, if this run saw one.
     """
@@ -105,6 +106,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         idle_timeout: The longest pause, and the time to resume after a crash. Required for a new saga.
         saga_timeout: The saga rolls back if the graph has not ended in this time. Required for a new saga.
         required_steps: The saga rolls back unless each of these steps has succeeded. Later runs remember them.
+            A name must match exactly, so a step "charge_preview" does not count for "charge".
         pivot: Builds, from the final state, a step that cannot be undone. If it is rejected, the saga rolls back.
         then: Builds the last steps, such as notifications. Each is retried until it succeeds.
         name: As for `SagaClient.open`.

@@ -202,6 +202,19 @@ def current_saga() -> AttachedSaga:
 
     In a sync node or tool, its methods block, as those of `current_sync_saga()` do. `commit` and `defer` are refused.
 
+    A step's name can be any text. One that does not match `[a-z][a-z0-9_]{0,63}` is stored in lower case with a digest
+    of the original, so `reserve_TEA-42` becomes `reserve_tea_42_0be933bb36881618`. A read-only step that repeats its
+    name reads again, under the name with a suffix. A restarted node gets its recorded results.
+
+    A rejected step raises `StepRejected` and had no effect, so the graph may catch that. A later call with that name
+    asks the service again, under a suffix that `required_steps` accepts. A restarted node gets the recorded rejection,
+    unless it has changed the request or `with_retry` or `update_state` has restarted it. Any other error of a step
+    rolls the saga back even if your code catches it, unless the node repeats the step with success.
+
+    A sync node keeps a thread of the event loop's default executor while it calls a step or a subgraph. That executor
+    has 4 threads more than the machine has cores, and at most 32. If sync calls hold them all while the checkpointer
+    needs one, the saga rolls back. Prefer async nodes and tools.
+
     Raises:
         GraphRunError: The graph was not started by `run_graph`.
     """

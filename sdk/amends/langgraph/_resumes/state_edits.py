@@ -1,4 +1,16 @@
-"""Refuses a `Command` or an `update_state` at a pause if LangGraph would lose a value or a task through it."""
+"""Refuses a `Command` or an `update_state` at a pause if LangGraph would lose a value or a task through it.
+
+LangGraph drops a node that `Command(goto=...)` or `Send` scheduled, `as_node` drops the branches beside its node, and
+`as_node=END` drops every node. A conditional edge may drop a node only if no question is pending.
+
+An edit with a waiting node as `as_node` stands in for that node's tasks. While a question is pending, it stands in for
+one task, so several need `bulk_update_state`. Such an edit is refused for an `@entrypoint` and for the node that ran
+last, because an edit without `as_node` looks the same.
+
+The task of a `Send` has its own input, so an `update` is refused while one waits. A tool call of `create_react_agent`
+accepts an update, unless it changes or answers that call, or the tool gets the state or a `ToolRuntime`, or has a
+`wrap_tool_call`.
+"""
 
 from __future__ import annotations
 

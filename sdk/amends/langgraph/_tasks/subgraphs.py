@@ -1,4 +1,10 @@
-"""Finds the inputs, answers and nodes that a subgraph or a `@task` loses when it resumes or ends early."""
+"""Finds the inputs, answers and nodes that a subgraph or a `@task` loses when it resumes or ends early.
+
+LangGraph ignores the new input of a resumed subgraph or a finished `@task`. A changed input rolls the saga back if that
+call has a question, a step or a breakpoint. Keys outside the subgraph's input schema are not compared. A tool is
+compared by its name, and a protobuf message by its contents. Any other value that the checkpointer cannot store always
+counts as changed.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,15 @@
 Checkpoint metadata names the saga. A note is a pending write under a task id that no task has, which LangGraph stores
 and otherwise ignores. Notes are kept with the checkpoint of the saga's input, where every fork finds them. A
 checkpointer can only load all of them at once, so a step reads none.
+
+The metadata also has a digest of the input, the `required_steps`, the steps whose checkpoints were lost, and whether
+the saga has `pivot` and `then`. The notes hold answers, leases, step names, ids and the types of hidden errors. Calls,
+questions, updates and arguments are stored only as digests.
+
+Two empty checkpoints serve as marks. One in a namespace that starts with `amends_start:` holds the lease of a start,
+and a refused start can leave it behind. One in `amends_end:` marks that a run has ended the graph.
+
+The saga's labels `langgraph.thread` and `langgraph.input` hold the thread's id and a digest of the input.
 """
 
 from __future__ import annotations

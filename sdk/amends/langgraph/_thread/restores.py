@@ -2,6 +2,11 @@
 
 The root graph and each subgraph with `checkpointer=True` get a fork, as `update_state(as_node="__copy__")` writes one.
 The checkpoints of the failed run stay in the thread's history.
+
+If the coordinator no longer knows a saga, it counts as rolled back unless its commit had begun. Every requested step of
+such a saga counts as undone, and so does every step of a rollback that has not finished. An undone step that another
+client added counts as requested right after the input. If the failed saga's first checkpoint was deleted, the fork is
+empty. A fork's metadata has the id of the saga that rolled back.
 """
 
 from __future__ import annotations
