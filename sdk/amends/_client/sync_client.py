@@ -93,7 +93,15 @@ class SyncSagaClient:
         outcome = sagas.run(order, PlaceOrder(sku="x"), saga_id="order-1042")
 
     Create one client, for example at import time, and share it between threads. Each process connects on first use, so
-    the client also works in the workers of a pre-forking server. Closing it is optional.
+    the client also works in the workers of a pre-forking server. Closing it is optional. The client runs on one
+    background thread per process, and passes the caller's trace context along. The process may also use `SagaClient`.
+
+    During a fork the client disconnects, and each process then reconnects. Handles work in the child, but open sagas
+    and iterators stay with the parent. Do not fork during an unfinished `watch`, or while another `grpc.aio` channel or
+    server is open: the child raises `ClientClosedError`, and gRPC may crash the parent.
+
+    gevent and eventlet are not supported; use gunicorn's `gthread` worker or Celery's `threads` pool. uWSGI needs
+    `--enable-threads` and `--lazy-apps`, and is untested.
     """
 
     def __init__(
