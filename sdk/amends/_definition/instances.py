@@ -56,7 +56,10 @@ class ComputedDefault:
     instance: Any = None
 
     def was_passed(self) -> bool:
-        """Return whether the value is clearly unlike those of new objects. A dataclass records no arguments."""
+        """Return whether the value is clearly unlike those of new objects. A dataclass records no arguments.
+
+        It must have another type or UUID version, a clearly different length of text, or a time more than a day away.
+        """
         if self.instance is None:
             return False
         try:

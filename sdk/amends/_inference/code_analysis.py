@@ -3,7 +3,7 @@
 The coordinator cannot run Python. It may store a factory's result only if every call returns the same value, and it may
 read a field that came from JSON only if no validator would have changed it. A factory counts as constant only if all
 its code is known to be. A validator is followed through the application's own functions, methods and modules, and
-libraries are trusted not to change the object.
+libraries are trusted not to change the object. `__post_init__` and the setter of a property field count as validators.
 """
 
 from __future__ import annotations
@@ -131,7 +131,11 @@ def _reads_property(function: FunctionType, steps: list[dis.Instruction]) -> boo
 
 
 def reads_configuration(factory: object, returns_setting: Callable[[Callable[[], object]], bool]) -> bool:
-    """Return whether a default factory only reads settings or the environment, which may not be loaded yet."""
+    """Return whether a default factory only reads settings or the environment, which may not be loaded yet.
+
+    A factory may convert a variable, as in `lambda: os.environ["REGION"].lower()`. It is then called twice, and counts
+    if both results are equal and each number in them comes from a variable.
+    """
     if not isinstance(factory, FunctionType):
         return False
     steps = list(_instructions(factory.__code__))

@@ -3,6 +3,13 @@
 `amends.http` reports that a refused step did nothing, which is false after such a write. The first recording installs
 the hooks, and nothing here imports an ORM before the application has. A service or an effect that declares
 `ignore_database_writes` is never recorded.
+
+A write counts if it is committed before the refusal. In a client-driven effect, it counts even if its transaction is
+still open. It does not count if the refusal rolls it back, if it is an `UPDATE` or `DELETE` that matches no row, or if
+it comes before a `send(..., ignore_database_writes=True)`.
+
+An earlier attempt may have made a write that this one skips, as with `get_or_create`. So if the action queries the
+database before its request, `sealed=` applies to a retry only if this process saw that no earlier attempt wrote.
 """
 
 from __future__ import annotations

@@ -9,6 +9,13 @@ service without `barrier=`, where only the functions' bodies name the barrier's 
    function, which starts again with that response.
 3. If the function may have skipped work on an unproven None, opened no barrier, and its step seems to use one, the call
    fails, because work may remain.
+
+An action is replayed only if its code seems to open a barrier, the compensation uses the response or the request has
+validators, and both functions are sync or both async. `send` refuses a write during a replay. If the action returns or
+raises before its block, that result is dropped.
+
+A step seems to use a barrier if either function's code names it, or its action has opened one in this process. It also
+does if the service declares `Guarantee.BARRIER`, the barrier is imported, and the compensation made no `send`.
 """
 
 from __future__ import annotations
