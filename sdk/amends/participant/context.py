@@ -438,7 +438,11 @@ def current_step() -> StepContext:
 
 @contextmanager
 def step_context(step: StepContext) -> Generator[StepContext]:
-    """Make `step` the current step inside the block, for example to test a handler directly."""
+    """Make `step` the current step inside the block, for example to test a handler directly.
+
+    A server that uses neither `grpc.server` nor `grpc.aio.server` can call this with `StepContext.from_metadata`. It
+    must set the status codes and trailers itself, and cannot use the barrier.
+    """
     token = CURRENT_STEP.set(step)
     try:
         yield step

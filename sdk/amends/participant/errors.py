@@ -50,7 +50,8 @@ class NotDone(BaseException):
     """Base class of `Rejected`, `TryLater` and `WiringFault`: the handler did nothing for this call.
 
     Like `asyncio.CancelledError`, it does not derive from `Exception`, so `except Exception` cannot turn a refusal into
-    a success. `finally` and `with` blocks still run.
+    a success. `finally` and `with` blocks still run. One that is raised inside an `asyncio.TaskGroup` counts only if no
+    other task failed with an error.
     """
 
 

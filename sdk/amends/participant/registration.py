@@ -68,7 +68,7 @@ class Announcer:
         name: The participant's name, `[a-z][a-z0-9_-]{0,63}`. Processes that share a name are its instances.
         coordinator: The coordinator's address or addresses, as for `SagaClient`. It need not be running yet.
         address: The HOST:PORT at which the coordinator reaches this process.
-        servicers: Instances of subclasses of generated `...Servicer` classes.
+        servicers: Instances of subclasses of generated `...Servicer` classes. Each must implement every method.
         services: Full names ("package.Service") of services that have no such servicer.
         descriptors: The files that define `services`, dependencies first. Defaults to the imported `_pb2` modules.
         capacity: The most concurrent calls a coordinator sends. 0 means unlimited. So does None, but `start` then logs

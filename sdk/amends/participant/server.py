@@ -82,13 +82,24 @@ class ParticipantServer:
         server.add(Payments())
         await server.serve()
 
+    It serves gRPC health checks, and logs to `amends.participant`. The saga's trace context and baggage are current in
+    each handler. An unexpected exception's text may hold secrets, so it stays in this log; only `amends dev` prints it.
+
+    Without a barrier, finished calls are not deduplicated. But within one process, an action's duplicates, compensation
+    and lookup wait while it runs. The process also remembers its last 10,000 keys, and returns `ABORTED` if one comes
+    with another request.
+
+    If a `def` handler outlives its timeout, the SDK logs a warning; raise the step's `timeout`. A retry that reaches
+    this process takes that handler's result. The handler runs again in another process, or if it may have stopped
+    early: it saw `context.is_active()` return false, or called `context.add_callback`.
+
     Args:
         name: The participant's name, `[a-z][a-z0-9_-]{0,63}`. Processes that share a name are its instances.
         coordinator: The coordinator's gRPC target, such as "localhost:7070". It need not be running yet.
         port: The port to listen on. 0 picks a free one.
         host: The address to listen on.
         advertise: The HOST or HOST:PORT at which the coordinator reaches this process. Defaults to `host` and `port`.
-            Required if `host` is a wildcard such as "0.0.0.0".
+            Required if `host` is a wildcard such as "0.0.0.0". It may change at any restart.
         capacity: The most concurrent steps; 0 means unlimited. A coordinator sends no more. If several coordinators
             exceed it together, the excess calls are refused as with `TryLater`.
         stop_grace_s: Seconds that running calls get to finish at shutdown.
@@ -96,8 +107,9 @@ class ParticipantServer:
             the coordinator. A thread cannot be cancelled, so give blocking calls a timeout from
             `current_step().time_remaining()`. The process may exit while a handler outlasts `stop_grace_s`.
         interceptors: Your interceptors, outermost first. They see messages, health checks and the coordinator's pings,
-            which have no handler. They see a rejection as an abort. `current_step()` is not available in them. Their
-            exceptions are reported like a handler's.
+            which have no handler. They see a rejection as an abort. `current_step()` is not available in them, so use
+            `StepContext.from_metadata`. Let `/grpc.health.` calls through. `RESOURCE_EXHAUSTED` is no failure: the call
+            reached a limit, and waits at the coordinator. Their exceptions are reported like a handler's.
         credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
         server_credentials: Serves TLS, for example with `Credentials.for_server()`. None means plaintext.
         call_streams: Whether a coordinator may batch its calls on a stream. Turn it off if a proxy must see each call.

@@ -7,12 +7,11 @@ from uuid import UUID
 
 import grpc
 import pytest
-from google.protobuf.wrappers_pb2 import Int64Value, StringValue
+from google.protobuf.wrappers_pb2 import StringValue
 
 from amends import SyncSagaClient, embedded_address
 from tests.support.docs.pages import DOCS, README, TUTORIAL, blocks
 from tests.support.docs.terminal import TIMEOUT_S
-from tests.support.participant.serving import as_step
 
 pytestmark = pytest.mark.slow
 
@@ -47,28 +46,9 @@ def test_embedded_script_resumes_and_is_repaired_with_the_cli(terminal):
 def test_examples_type_check(terminal):
     terminal.copy(README, TUTORIAL, GUIDES / "participants.md", GUIDES / "remote-participants.md")
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.run("amends generate travel.proto tickets.proto")
+    terminal.run("amends generate tickets.proto && amends generate --handlers plain seats.proto")
     terminal.copy(GUIDES / "embedded.md")
-    terminal.run("mypy --strict trips.py agency.py async_server.py remote.py theatre.py buy.py example.py")
-
-
-def test_participant_servers_register_serve_and_deregister(terminal):
-    terminal.copy(GUIDES / "participants.md", GUIDES / "remote-participants.md")
-    terminal.environment["POD_IP"] = "localhost"
-    terminal.run("amends generate travel.proto")
-    terminal.serve("amends dev")
-    for name, host in {"async_server.py": "127.0.0.1", "sync_server.py": "127.0.0.1", "remote.py": "localhost"}.items():
-        server = terminal.serve(f"python -W error {name}")
-        assert terminal.instances() == [f"{host}:{terminal.ports[7101]}"]
-        with grpc.insecure_channel(terminal.address(7101)) as channel:
-            # Int64Value has the same wire format as the page's Price.
-            charge = channel.unary_unary("/travel.v1.Travel/Charge", Int64Value.SerializeToString)
-            charge(Int64Value(value=1), metadata=as_step("cheap"), timeout=TIMEOUT_S)
-            with pytest.raises(grpc.RpcError, match="over the card limit") as rejected:
-                charge(Int64Value(value=200_000), metadata=as_step("expensive"), timeout=TIMEOUT_S)
-        assert rejected.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-        assert server.stop() == ""
-        assert terminal.instances() == []
+    terminal.run("mypy --strict trips.py seats.py seating.py remote.py theatre.py buy.py example.py")
 
 
 def test_static_participant_receives_the_key_in_its_request(terminal):

@@ -133,7 +133,7 @@ def test_guides_declare_the_barrier_where_the_sdk_would_guess():
 
 
 def test_participants_file_example_is_valid(tmp_path):
-    text = named_files(DOCS / "guides" / "remote-participants.md")["participants.toml"]
+    text = named_files(DOCS / "reference" / "participant-protocol.md")["participants.toml"]
     path = tmp_path / "participants.toml"
     path.write_text(re.sub(r"descriptors = .*", "", text))  # That file does not exist here.
     (parcels,) = read_participants(str(path), payload_limit_bytes=1_024)

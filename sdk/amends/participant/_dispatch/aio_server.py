@@ -73,7 +73,14 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
         server = grpc.aio.server(interceptors=[Authenticate(), StepInterceptor("payments")])
 
     Put it last, because later interceptors count as part of the handler. gRPC's standard services, such as health, pass
-    through. Register the server with an `Announcer`.
+    through. Register the server with an `Announcer`, and stop both in this order:
+
+        async with Announcer("payments", coordinator=..., address=..., servicers=[payments], capacity=100):
+            await stopping.wait()
+            await server.stop(grace=5)
+            await interceptor.wait_idle(1)
+
+    To serve a `Service`, add the generic handler `amends.participant.service_handler(service)`.
 
     Args:
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
