@@ -260,6 +260,9 @@ grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/
 .PHONY: nats-server
 nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
 
+.PHONY: jaeger
+jaeger: .tools/bin/jaeger ## Build the Jaeger that its test and trace-demo ARGS=--jaeger use (needs Go; ten minutes)
+
 .PHONY: lock
 lock: $(LOCK_VENV)/.ready ## Update the lock files for all supported Python versions (needs PyPI)
 	@$(LOCK_VENV)/bin/python tools/lock.py $(ARGS)
@@ -278,11 +281,13 @@ help: ## Show this help
 GRPCURL_VERSION := v1.9.3
 RESTATE_VERSION := 1.8.1
 NATS_VERSION := v2.15.2
+JAEGER_VERSION := v1.75.0
 
 # Go's caches stay inside this checkout unless GOCACHE and GOMODCACHE are set.
-GO_INSTALL = @command -v go >/dev/null || { echo "Building $(@F) needs Go. Install Go or $(@F)." >&2; exit 1; }; \
-	GOBIN=$(CURDIR)/.tools/bin CGO_ENABLED=0 GOFLAGS="-modcacherw" GOCACHE=$${GOCACHE:-$(CURDIR)/.go/cache} \
-	GOMODCACHE=$${GOMODCACHE:-$(CURDIR)/.go/modules} go install
+GO_SETUP = @command -v go >/dev/null || { echo "Building $(@F) needs Go. Install Go or $(@F)." >&2; exit 1; }; \
+	export GOBIN=$(CURDIR)/.tools/bin CGO_ENABLED=0 GOFLAGS="-modcacherw $$GOFLAGS" GOCACHE=$${GOCACHE:-$(CURDIR)/.go/cache} \
+	GOMODCACHE=$${GOMODCACHE:-$(CURDIR)/.go/modules}
+GO_INSTALL = $(GO_SETUP); go install
 
 .tools/restate/package-lock.json:
 	@npm install --silent --ignore-scripts --no-audit --no-fund --prefix $(@D) @restatedev/restate-server@$(RESTATE_VERSION)
@@ -292,6 +297,12 @@ GO_INSTALL = @command -v go >/dev/null || { echo "Building $(@F) needs Go. Insta
 
 .tools/bin/grpcurl:
 	$(GO_INSTALL) -tags=grpcnotrace -ldflags="-s -w -X main.version=$(GRPCURL_VERSION)" github.com/fullstorydev/grpcurl/cmd/grpcurl@$(GRPCURL_VERSION)
+
+# `go install` refuses Jaeger's module, so an empty module builds it as a tool.
+.tools/bin/jaeger: PACKAGE := github.com/jaegertracing/jaeger/cmd/jaeger
+.tools/bin/jaeger:
+	$(GO_SETUP); rm -rf .go/jaeger && mkdir -p .go/jaeger && cd .go/jaeger && go mod init tools && \
+		go get -tool $(PACKAGE)@$(JAEGER_VERSION) && go build -buildvcs=false -ldflags="-s -w" -o $(CURDIR)/$@ $(PACKAGE)
 
 # Check the version first, because an older Python cannot parse the tools.
 define check-python
