@@ -27,7 +27,7 @@ async def variants(testbed: Testbed, *, postgres: bool) -> tuple[dict[str, Load]
 
     Variants that are compared take neighbouring turns where possible.
     """
-    collector = await testbed.stack.enter_async_context(receiver())
+    collector = await testbed.stack.enter_async_context(receiver(allows_duplicates=True))
     stream, unary, telemetry = await asyncio.gather(
         testbed.node(),
         testbed.node(CALL_STREAMS="false"),

@@ -31,7 +31,7 @@ async def nowhere() -> AsyncGenerator[str]:
 @asynccontextmanager
 async def good() -> AsyncGenerator[str]:
     """A healthy receiver."""
-    async with receiver() as taking:
+    async with receiver(allows_duplicates=True) as taking:
         yield f"http://{taking.address}"
 
 

@@ -82,6 +82,7 @@ class Coordinator:
         self._settings, self._clock, self._embedding = settings, clock, embedding
         self._ledger, self._exports = ledger, exports
         self._ledger_is_open = False
+        self._created_time = clock.now()
         cli_address = "" if embedding is None else embedding.cli_address
         self._logs = LogTelemetry(cli_address=cli_address) if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
@@ -223,13 +224,14 @@ class Coordinator:
     async def _report_fenced_peers(self) -> None:
         """Log each node that this one fences, and export the spans that it may have lost."""
         traces = None if self._exports is None else self._exports.traces
-        if traces is not None and not self._ledger.shared:
-            await traces.replay(self._ledger, node=self.node)
+        if traces is not None:
+            for crashed in self._ledger.crashed_nodes:
+                await traces.replay(self._ledger, crashed, fenced_time=self._created_time)
         while True:
             peer = await self._engine.membership.fenced_peers.get()
             _log.warning(names.PEER_FENCED, **{names.NODE: peer})
             if traces is not None:
-                await traces.replay(self._ledger, node=self.node, peer=peer)
+                await traces.replay(self._ledger, peer, fenced_time=self._clock.now())
 
     async def _serve_liveness_unless(self, opened: asyncio.Event) -> None:
         try:

@@ -7,10 +7,12 @@ from ledger data and are the same on every node and after a crash.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.states import ACTION, SagaState
+from amends_coordinator.core.model.saga import IndexedDeadLetters
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, SagaState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import Direction
 
 EXPORTED_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
+FAULTS = frozenset({DeadLetterReason.DRIVER_FAILED, DeadLetterReason.UNREADABLE})
+"""Dead letters that are opened outside the writes that telemetry sees, so they must not decide what is exported."""
 SAMPLED = 1
 _RANGE = 1 << 64
 
@@ -44,12 +48,16 @@ class Sampling:
     slow_s: float
 
     def exported_trace(self, saga: Saga) -> Trace | None:
-        """Return the saga's trace if it is sampled, or has been exported for another reason."""
-        trace = trace_of(saga, ratio=self.ratio, parent_based=self.parent_based)
+        """Return the saga's trace if it is sampled, or has been exported for another reason.
+
+        A saga that has a trace keeps it in every later version. Otherwise its spans would be exported again.
+        """
+        trace = _trace(saga.id, saga.created_time, saga.traceparent, self.ratio, self.parent_based)
         if trace.sampled:
             return trace
-        is_repaired = saga.state is SagaState.COMPENSATING and any(each.closed_time for each in saga.dead_letters)
-        if saga.state not in EXPORTED_STATES and not is_repaired:
+        if saga.state not in EXPORTED_STATES and (
+            saga.state is not SagaState.COMPENSATING or IndexedDeadLetters.of(saga.dead_letters).reasons <= FAULTS
+        ):
             return None
         is_slow = (saga.ended_time or saga.updated_time) - saga.created_time - _slept_us(saga) >= self.slow_s * 1e6
         return trace if is_slow or (self.keep_failed and saga.state is not SagaState.COMMITTED) else None
@@ -73,36 +81,41 @@ def trace_of(saga: Saga, *, ratio: float, parent_based: bool = True) -> Trace:
         ratio: The fraction of traces to sample. The trace id decides, so all nodes agree.
         parent_based: Whether the initiator's sampled flag overrides `ratio`.
     """
-    if saga.traceparent:
-        _, trace_id, parent_span_id, flags = saga.traceparent.split("-")[:4]
+    return _trace(saga.id, saga.created_time, saga.traceparent, ratio, parent_based)
+
+
+@lru_cache(maxsize=1_024)  # every call and every write of a saga needs its trace
+def _trace(saga_id: str, created_time: int, traceparent: str, ratio: float, parent_based: bool, /) -> Trace:
+    if traceparent:
+        _, trace_id, parent_span_id, flags = traceparent.split("-")[:4]
         if parent_based:
             return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=bool(int(flags, 16) & SAMPLED))
     else:
-        trace_id, parent_span_id = _digest(_origin(saga), size=16), ""
+        trace_id, parent_span_id = _digest(_origin(saga_id, created_time), size=16), ""
     return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=int(trace_id[16:], 16) < ratio * _RANGE)
 
 
 def saga_span_id(saga: Saga) -> str:
     """Id of the saga's own span: 16 hexadecimal digits."""
-    return _digest(_origin(saga), size=8)
+    return _digest(_origin(saga.id, saga.created_time), size=8)
 
 
 def attempt_span_id(saga: Saga, step: StepName, direction: Direction, number: int) -> str:
     """Id of one attempt's span: 16 hexadecimal digits."""
-    return _digest(f"{_origin(saga)}/{step}/{direction}/{number}", size=8)
+    return _digest(f"{_origin(saga.id, saga.created_time)}/{step}/{direction}/{number}", size=8)
 
 
 def attempt_traceparent(
     saga: Saga, step: StepName, direction: Direction, number: int, *, ratio: float, parent_based: bool = True
 ) -> str:
     """Return the W3C `traceparent` of an attempt."""
-    trace = trace_of(saga, ratio=ratio, parent_based=parent_based)
+    trace = _trace(saga.id, saga.created_time, saga.traceparent, ratio, parent_based)
     return f"00-{trace.trace_id}-{attempt_span_id(saga, step, direction, number)}-{int(trace.sampled):02x}"
 
 
-def _origin(saga: Saga) -> str:
+def _origin(saga_id: str, created_time: int) -> str:
     """The creation time distinguishes sagas with the same id in different ledgers."""
-    return f"{saga.id}/{saga.created_time}"
+    return f"{saga_id}/{created_time}"
 
 
 def _digest(text: str, *, size: int) -> str:

@@ -274,6 +274,7 @@ class CommandRunner:
         with self._reload_after_outage(seen.saga.id):
             version = await self._context.ledger.append_command(_write(decision, seen.version, audit), audit)
         self._request_reload(seen.saga.id)
+        self._context.telemetry.saga_written(seen.saga, decision)
         for intent in decision.records.intents if audit is None else ():  # a report ends an attempt
             self._context.telemetry.intent_moved(decision.saga, intent)
         self._context.emit(decision, before=seen.saga.state)

@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from amends_coordinator.core.model.answer import AttemptResult
+    from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import Direction
@@ -18,10 +19,14 @@ class Telemetry(Protocol):
     """Receives each engine event once. Saga ids and error texts belong in logs, never in metric labels."""
 
     records_attempts: bool
-    """Whether the engine must call `attempt_ended`."""
+    """Whether the engine must call `saga_written` and `attempt_ended`."""
 
     def saga_started(self, saga: Saga) -> None:
         """A saga is durable."""
+        ...
+
+    def saga_written(self, before: Saga, decision: Decision) -> None:
+        """This node wrote a decision on top of `before`. No other node reports that write."""
         ...
 
     def saga_moved(self, saga: Saga) -> None:

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from amends_coordinator.core.model.answer import AttemptResult
+    from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import Direction
@@ -34,17 +35,19 @@ class ExportingTelemetry:
     def saga_started(self, saga: Saga) -> None:
         self._inner.saga_started(saga)
         self._safely(self._metrics.saga_started, saga)
+        if self._traces is not None:
+            self._safely(self._traces.saga_started, saga)
+
+    def saga_written(self, before: Saga, decision: Decision) -> None:
+        if self._traces is not None:
+            self._safely(self._traces.saga_written, before, decision)
 
     def saga_moved(self, saga: Saga) -> None:
         self._inner.saga_moved(saga)
         self._safely(self._metrics.saga_moved, saga)
-        if self._traces is not None:
-            self._safely(self._traces.saga_moved, saga)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
         self._inner.intent_moved(saga, intent)
-        if self._traces is not None:
-            self._safely(self._traces.intent_moved, saga, intent)
 
     def attempt_ended(self, saga: Saga, intent: Intent, attempt: Attempt, ended_time: Instant) -> None:
         self._inner.attempt_ended(saga, intent, attempt, ended_time)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from structlog.typing import EventDict, FilteringBoundLogger, Processor
 
     from amends_coordinator.core.model.answer import AttemptResult
+    from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import Direction
@@ -49,6 +50,9 @@ class LogTelemetry:
     def saga_started(self, saga: Saga) -> None:
         if self._debug:
             self._log.debug(names.SAGA_STARTED, **_saga_fields(saga))
+
+    def saga_written(self, before: Saga, decision: Decision) -> None:
+        """Log nothing: `saga_moved` and `intent_moved` cover it."""
 
     def saga_moved(self, saga: Saga) -> None:
         if saga.state.ended:

@@ -1,6 +1,6 @@
 """Names of log events, span attributes and metrics. Alerts and dashboards rely on them, so they do not change.
 
-The RPC attributes follow OpenTelemetry semantic conventions 1.40, in which the status code attribute is not yet stable.
+The RPC attributes follow OpenTelemetry semantic conventions 1.45.
 """
 
 from __future__ import annotations
@@ -146,7 +146,8 @@ TRACE_MESSAGE = "amends.message"
 
 RPC_SYSTEM = "rpc.system.name"
 RPC_METHOD = "rpc.method"
-RPC_STATUS_CODE = "rpc.response.status_code"
+RPC_STATUS_CODE = "rpc.status_code"
+RPC_RESPONSE_STATUS_CODE = "rpc.response.status_code"  # the deprecated name of the same value
 SERVER_ADDRESS = "server.address"
 ERROR_TYPE = "error.type"
 GRPC = "grpc"

@@ -1,49 +1,54 @@
 """Builds a saga's spans from its ledger rows and queues them for export.
 
-Spans are exported when a saga ends or reaches COMPENSATION_FAILED. Their ids are computed (`core.tracing`) and match
-those sent to participants, so a trace is complete even after crashes. The queue is bounded, so a failing backend loses
-spans but never delays a saga.
+Span ids are computed (`core.tracing`) and match those sent to participants. The queue is bounded, so a failing backend
+loses spans but never delays a saga.
 
-A saga is exported again after a repair or a crash, and a span id must always have the same content. If a rollback
-needed an operator, the saga span therefore ends at the first such dead letter, a "continued" span with its own id holds
-what followed, and attempts omit the fields that a repair can overwrite.
+The rows of a saga determine which of its spans are finished, and later writes only add to that set. The node that makes
+a write exports the difference. So each span is exported once, although no node remembers what it has exported, and it
+does not matter which node loads the saga next. A saga that is not sampled is exported whole by the write that gives it
+a trace.
 
-A bulk repair can block a saga again after every dead letter. A saga with many of them is therefore exported whole only
-when it is first blocked and when it ends. In between, each repaired call is exported alone.
+Each outcome of a saga has one span, so that counting spans agrees with `amends.saga.ended`. The saga span shows the
+first outcome, and a "continued" span each later one. The rows do not record outcomes, only that an operator has acted.
+If that happens before the first outcome, the saga span is therefore exported then, with the state COMPENSATING.
+
+A crash loses the queue. The node that fences the crashed one exports again whatever may have been in it.
 """
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import dropwhile
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from cachetools import LRUCache
 from opentelemetry.attributes import BoundedAttributes
 from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
 
 from amends._shared.tracing import EXCEPTION_EVENT, EXCEPTION_TYPE
+from amends_coordinator.core.decide import ORPHANED_MESSAGE
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import Instant, StepName, declared_name
+from amends_coordinator.core.model.saga import FIRST_ATTEMPTS_KEPT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
-from amends_coordinator.core.tracing import EXPORTED_STATES, SAMPLED, attempt_span_id, saga_span_id
+from amends_coordinator.core.tracing import EXPORTED_STATES, FAULTS, SAMPLED, attempt_span_id, saga_span_id
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.config import sampling_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import SpanProcessor
 
-    from amends_coordinator.core.model.ids import NodeId, SagaId
-    from amends_coordinator.core.model.saga import Attempt, Intent, Saga
+    from amends_coordinator.core.model.decision import Decision
+    from amends_coordinator.core.model.ids import NodeId
+    from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.tracing import Trace
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.telemetry.config import TelemetryConfig
@@ -51,9 +56,13 @@ if TYPE_CHECKING:
 SCOPE = InstrumentationScope("amends_coordinator")
 TEXT_LIMIT = 1_024
 FEW_DEAD_LETTERS = 16
-REMEMBERED_SAGAS = 1_000
-REPLAY_WINDOW_US = 15_000_000  # longer than a heartbeat interval, a batch delay and an export timeout together
+"""With more, only the last "continued" span has events, because a bulk repair can block a saga after every call."""
+INTERRUPTED = f"interrupted: {ORPHANED_MESSAGE}"
+REPLAY_MARGIN_S = 2.0  # for the write that follows the end of a span
 REPLAY_PAGES = 100  # of 100 sagas each; older sagas in the window are not replayed
+
+_MAY_RETRY = frozenset({IntentState.PENDING, IntentState.WAITING, IntentState.PARKED})
+_UNFINISHED = _MAY_RETRY | {IntentState.QUEUED, IntentState.UNKNOWN}
 
 _HANDLER_EXCEPTION = re.compile(r".* raised (\w+); see the participant's log$")
 _EFFECT_EXCEPTION = re.compile(r"(\w+)(: |$)")
@@ -84,51 +93,61 @@ class SagaTraces:
     def __init__(self, processor: SpanProcessor, *, resource: Resource, config: TelemetryConfig) -> None:
         self._processor, self._resource, self._sampling = processor, resource, sampling_of(config)
         self._limits = SpanLimits()
-        self._blocked: LRUCache[SagaId, None] = LRUCache(REMEMBERED_SAGAS)
-        """Sagas with many dead letters that were exported as COMPENSATION_FAILED."""
+        timeout_s = 0 if config.otlp_traces is None else config.otlp_traces.timeout_s
+        self._queued_us = round((config.span_delay_ms / 1e3 + timeout_s + REPLAY_MARGIN_S) * 1e6)
 
-    def saga_moved(self, saga: Saga) -> None:
-        if saga.state not in EXPORTED_STATES:
+    def saga_started(self, saga: Saga) -> None:
+        """Export what the first decision has finished, such as a skipped step."""
+        if (trace := self._sampling.exported_trace(saga)) is not None:
+            self._export(saga, trace, _all_spans(saga))
+
+    def saga_written(self, before: Saga, decision: Decision) -> None:
+        saga = decision.saga
+        if (trace := self._sampling.exported_trace(saga)) is None:
             return
-        if saga.state is SagaState.COMPENSATION_FAILED and len(saga.dead_letters) > FEW_DEAD_LETTERS:
-            if saga.id in self._blocked:
-                return
-            self._blocked[saga.id] = None
-        self._export(saga, _all_spans(saga))
+        if trace.sampled or self._sampling.exported_trace(before) is not None:
+            self._export(saga, trace, _new_spans(before, decision))
+        else:
+            self._export(saga, trace, _all_spans(saga, before))
 
-    def intent_moved(self, saga: Saga, intent: Intent) -> None:
-        """Export an `on_compensated` call or a repaired one, which settles after its saga was exported."""
-        if saga.state is SagaState.COMPENSATED and _runs_after_end(saga, intent.step):
-            self._export(saga, _call_spans(saga, [intent]))
-        elif saga.failure is not None and saga.id in self._blocked and intent.state is not IntentState.PENDING:
-            letters = [each for each in saga.dead_letters if each.step == intent.step]
-            errors = {each.opened_time: each.last_error for each in letters if each.direction is intent.direction}
-            self._export(saga, _attempt_spans(saga, intent, errors, was_blocked=True))
-
-    async def replay(self, ledger: Ledger, *, node: NodeId, peer: NodeId | None = None) -> None:
-        """Export the sagas whose spans may have been queued when `peer`, or an earlier incarnation, was killed."""
+    async def replay(self, ledger: Ledger, crashed: NodeId, *, fenced_time: Instant) -> None:
+        """Export the spans that may have been queued when a node crashed, which it did after its last heartbeat."""
         with suppress(LedgerError):  # the sweeper reports outages
-            dead = (row for row in await ledger.list_nodes() if row.node_id != node and peer in (None, row.node_id))
-            beats = [row.heartbeat_time or row.started_time for row in dead]
-            if not beats:
-                return
-            recent = SagaFilter(states=EXPORTED_STATES, updated=Span(earliest=Instant(max(beats) - REPLAY_WINDOW_US)))
-            before = None
+            nodes, earliest = set[str](), fenced_time
+            for row in dropwhile(lambda row: row.node_id != crashed, await ledger.list_nodes()):
+                nodes.add(row.node_id)
+                earliest = Instant((row.heartbeat_time or row.started_time) - self._queued_us)
+                if ledger.shared or row.started_time < earliest:
+                    break  # otherwise it died so soon that its own replay of the node before it may be lost
+            window = Span(earliest=earliest, latest=fenced_time)
+            recent, before = SagaFilter(created=Span(latest=fenced_time), updated=Span(earliest=earliest)), None
             for _ in range(REPLAY_PAGES):
                 page = await ledger.list_sagas(recent, limit=100, before=before)
-                for summary in (each for each in page.sagas if peer in (None, each.owner)):
-                    with suppress(UnreadableSagaError):
-                        stored = await ledger.load(summary.saga.id)
-                        if stored is not None and stored.purged is None:
-                            self._blocked.pop(stored.saga.id, None)
-                            self.saga_moved(stored.saga)
+                for summary in page.sagas:
+                    # A saga that the crash interrupted may have another owner by now, and may have ended.
+                    if summary.owner in (None, crashed) or summary.saga.updated_time >= fenced_time:
+                        with suppress(UnreadableSagaError):
+                            stored = await ledger.load(summary.saga.id)
+                            if stored is not None and stored.purged is None:
+                                self._replay_saga(stored.saga, nodes, window)
                 if (before := page.next) is None:
                     return
 
-    def _export(self, saga: Saga, spans: Iterable[_SpanData]) -> None:
-        trace, limits = self._sampling.exported_trace(saga), self._limits
-        if trace is None:
+    def _replay_saga(self, saga: Saga, crashed: set[str], window: Span) -> None:
+        attempts = (attempt for intent in saga.intents for attempt in intent.attempts)
+        nodes = {attempt.node for attempt in attempts if window.holds(attempt.end_time or attempt.start_time)}
+        if (trace := self._sampling.exported_trace(saga)) is None or (nodes and nodes.isdisjoint(crashed)):
             return
+        first_time = _blocked_time(saga) or saga.ended_time or saga.updated_time
+        if trace.sampled or first_time < (window.earliest or 0):
+            self._export(saga, trace, _spans_written_in(saga, crashed, window))
+        elif window.holds(first_time):  # that write exported the whole trace
+            self._export(saga, trace, (span for span in _all_spans(saga) if span.end_time <= (window.latest or 0)))
+
+    def _export(self, saga: Saga, trace: Trace, spans: Iterable[_SpanData]) -> None:
+        if not (spans := list(spans)):
+            return
+        limits = self._limits
         root_id, state = saga_span_id(saga), TraceState.from_header([saga.tracestate])
 
         def context(span_id: str) -> SpanContext:
@@ -185,41 +204,126 @@ def _is_parent(caller: SpanContext, span: _SpanData, trace: Trace) -> bool:
     return is_action and is_recorded and f"{caller.span_id:016x}" != trace.parent_span_id
 
 
-def _all_spans(saga: Saga) -> Iterator[_SpanData]:
-    yield from _saga_spans(saga)
-    yield from _call_spans(saga, saga.intents)
+def _all_spans(saga: Saga, before: Saga | None = None) -> Iterator[_SpanData]:
+    yield from _saga_spans(saga, has_root=False, was_running=before is not None and before.state not in EXPORTED_STATES)
+    for intent in saga.intents:
+        yield from _call_spans(saga, intent)
 
 
-def _call_spans(saga: Saga, intents: Iterable[Intent]) -> Iterator[_SpanData]:
-    # An intent keeps only its latest participant and error. A dead letter keeps its error unchanged.
-    errors = defaultdict[tuple[object, object], dict[Instant, str]](dict)
-    for letter in saga.dead_letters:
-        errors[letter.step, letter.direction][letter.opened_time] = letter.last_error
-    was_blocked = _blocked_time(saga) is not None
-    for intent in intents:
-        yield from _attempt_spans(saga, intent, errors[intent.key], was_blocked=was_blocked)
+def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
+    """Yield the spans that a write has finished. Most writes need only the rows that they changed."""
+    saga, records = decision.saga, decision.records
+    is_moved = saga.state is not before.state
+    may_repair = saga.dead_letters and (
+        any(letter.closed_time is not None for letter in records.dead_letters)
+        or any(intent.direction is Direction.LOOKUP for intent in records.intents)
+    )
+    if is_moved or may_repair:
+        if before.state not in EXPORTED_STATES and not _is_repaired(before):
+            yield from _saga_spans(saga, has_root=False, was_running=True)
+        elif is_moved:
+            yield from _saga_spans(saga, has_root=True, was_running=False)
+    for key, intent in {each.key: each for changed in records.intents for each in _related(saga, changed)}.items():
+        old = before.intent(*key)
+        if old is None:
+            yield from _call_spans(saga, intent)
+            continue
+        if _has_step_span(saga, intent) and not _has_step_span(before, old):
+            yield _step_span(saga, intent)
+        exported_number = max((attempt.number for attempt in _finished_attempts(before, old)), default=0)
+        attempts = [attempt for attempt in _finished_attempts(saga, intent) if attempt.number > exported_number]
+        yield from _attempt_spans(saga, intent, attempts)
+
+
+def _spans_written_in(saga: Saga, nodes: set[str], window: Span) -> Iterator[_SpanData]:
+    """Yield the spans that these nodes may have exported in that time."""
+    spans = list(_saga_spans(saga, has_root=False, was_running=False))
+    for span in spans:
+        is_current = span is spans[-1] and saga.state in EXPORTED_STATES  # it may end before the saga was blocked
+        if window.holds(saga.ended_time or saga.progress_time if is_current else span.end_time):
+            yield span
+    for intent in saga.intents:
+        if _has_step_span(saga, intent) and window.holds(intent.updated_time):
+            yield _step_span(saga, intent)
+        own = (attempt for attempt in _finished_attempts(saga, intent) if attempt.node in nodes)
+        times = ((each, each.end_time if each.number <= FIRST_ATTEMPTS_KEPT else None) for each in own)
+        yield from _attempt_spans(
+            saga, intent, [each for each, time in times if window.holds(time or intent.updated_time)]
+        )
+
+
+def _call_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
+    if _has_step_span(saga, intent):
+        yield _step_span(saga, intent)
+    yield from _attempt_spans(saga, intent, _finished_attempts(saga, intent))
+
+
+def _related(saga: Saga, intent: Intent) -> Sequence[Intent]:
+    """An action and its lookup can take turns, so neither is over before the other."""
+    other = Direction.LOOKUP if intent.direction is Direction.ACTION else Direction.ACTION
+    partner = None if intent.direction is Direction.COMPENSATION else saga.intent(intent.step, other)
+    return (intent,) if partner is None else (intent, partner)
+
+
+def _finished_attempts(saga: Saga, intent: Intent) -> Sequence[Attempt]:
+    """Only the first and the last attempts get spans. Which are the last is known when the call ends or is parked."""
+    ended = intent.attempts[:-1] if intent.in_flight or intent.state is IntentState.WAITING else intent.attempts
+    if intent.attempt <= FIRST_ATTEMPTS_KEPT:
+        return ended
+    calls = _related(saga, intent)
+    if not any(call.state in _MAY_RETRY for call in calls):
+        return ended
+    parked_time = max((letter.opened_time for call in calls for letter in _letters_of(saga, call)), default=0)
+    return [each for each in ended if each.number <= FIRST_ATTEMPTS_KEPT or (each.end_time or 0) <= parked_time]
+
+
+def _letters_of(saga: Saga, call: Intent) -> Iterator[DeadLetter]:
+    return (letter for letter in saga.dead_letters if letter.step == call.step and letter.direction is call.direction)
 
 
 def _runs_after_end(saga: Saga, step: StepName | None) -> bool:
     return step in saga.plan.on_compensated_names
 
 
+def _blocking_letters(saga: Saga) -> Iterator[tuple[DeadLetter, Instant]]:
+    """Yield each dead letter that was open during the rollback, and since when."""
+    if saga.failure is None or saga.state in (SagaState.RUNNING, SagaState.COMMITTED):
+        return
+    for letter in saga.dead_letters:
+        if (
+            (letter.closed_time is None or letter.closed_time > saga.failure.time)
+            and letter.reason not in FAULTS
+            and letter.reason is not DeadLetterReason.LATE_REPORT
+            and not _runs_after_end(saga, letter.step)
+        ):
+            yield letter, max(letter.opened_time, saga.failure.time)
+
+
 def _blocked_time(saga: Saga) -> Instant | None:
     """Return when the saga's rollback first needed an operator. Later events do not change the result."""
-    if saga.failure is None or saga.state is SagaState.COMMITTED:
-        return None
-    times = (
-        max(letter.opened_time, saga.failure.time)
-        for letter in saga.dead_letters
-        if (letter.closed_time is None or letter.closed_time > saga.failure.time)
-        and letter.reason
-        not in (DeadLetterReason.DRIVER_FAILED, DeadLetterReason.UNREADABLE, DeadLetterReason.LATE_REPORT)
-        and not _runs_after_end(saga, letter.step)
-    )
-    return min(times, default=None)
+    return min((time for _, time in _blocking_letters(saga)), default=None)
 
 
-def _saga_spans(saga: Saga) -> Iterator[_SpanData]:
+def _is_repaired(saga: Saga) -> bool:
+    """Whether a blocking dead letter was closed, or had a lookup. Nothing else ends COMPENSATION_FAILED."""
+    for letter, time in _blocking_letters(saga):
+        if letter.closed_time is not None:
+            return True
+        is_action = letter.direction is Direction.ACTION
+        lookup = saga.intent(letter.step, Direction.LOOKUP) if letter.step and is_action else None
+        if lookup is not None and lookup.updated_time > time:
+            return True
+    return False
+
+
+def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_SpanData]:
+    """Yield the saga span once it is finished, unless it `has_root` already, and the span of a later outcome.
+
+    `was_running` tells that the saga had no outcome before this version.
+    """
+    has_outcome, is_continued = saga.state in EXPORTED_STATES, has_root or _is_repaired(saga)
+    if not has_outcome and (has_root or not is_continued):
+        return
     identity: _Attributes = {
         names.TRACE_SAGA_ID: saga.id,
         names.TRACE_DEFINITION: saga.plan.name,
@@ -235,15 +339,19 @@ def _saga_spans(saga: Saga) -> Iterator[_SpanData]:
     if saga.state is not SagaState.COMMITTED:
         error = saga.failure.reason if saga.failure is not None else saga.state.value
     name, end_time = f"saga {saga.plan.name}", saga.ended_time or saga.updated_time
-    events = sorted(_events(saga), key=lambda event: event.time)
+    is_brief = has_root and not saga.state.ended and len(saga.dead_letters) > FEW_DEAD_LETTERS
+    events = [] if is_brief else sorted(_events(saga), key=lambda event: event.time)
     root = _SpanData(name, saga_span_id(saga), saga.created_time, end_time, current, events, error)
-    if (blocked_time := _blocked_time(saga)) is None:
+    if saga.state.ended and not is_continued:
         yield root
         return
-    blocked = identity | {names.TRACE_STATE: SagaState.COMPENSATION_FAILED.value}
+    blocked_time = _blocked_time(saga) or end_time
     split = sum(event.time <= blocked_time for event in events)
-    yield root._replace(end_time=blocked_time, attributes=blocked, events=events[:split])
-    if events[split:] or current != blocked:
+    if not has_root:
+        state = SagaState.COMPENSATING if is_continued and was_running else SagaState.COMPENSATION_FAILED
+        attributes = identity | {names.TRACE_STATE: state.value}
+        yield root._replace(end_time=blocked_time, attributes=attributes, events=events[:split])
+    if has_outcome and is_continued:
         rest = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=events[split:])
         # Adoption changes `updated_time`, which would give a replayed span a second id.
         rest = rest._replace(end_time=saga.ended_time or saga.progress_time)
@@ -267,6 +375,12 @@ def _events(saga: Saga) -> Iterator[_Event]:
             yield _Event(names.EVENT_DEAD_LETTER_CLOSED, letter.closed_time, about)
 
 
+def _has_step_span(saga: Saga, intent: Intent) -> bool:
+    if intent.direction is not Direction.ACTION or intent.state in _UNFINISHED:
+        return False
+    return intent.bypassed or not saga.plan.by_name[intent.step].has_action
+
+
 def _step_span(saga: Saga, action: Intent) -> _SpanData:
     """Show what attempts cannot: a skip, a best-effort failure, a sleep, a wait, a fan-out or an undo-only step."""
     attributes: _Attributes = {
@@ -280,23 +394,19 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
     return _SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
 
 
-def _attempt_of_last_error(intent: Intent) -> Attempt | None:
-    """A call that succeeds on a retry keeps the error of its last failed attempt."""
-    is_successful = intent.state is IntentState.SUCCEEDED
-    attempts = (
-        each for each in reversed(intent.attempts) if not is_successful or each.outcome is not Outcome.SUCCEEDED
-    )
-    return next(attempts, None)
+def _error_message(saga: Saga, intent: Intent, attempt: Attempt) -> str:
+    """An intent keeps only its latest error, even after a success. A dead letter keeps its error unchanged."""
+    later = [each for each in intent.attempts if each.number > attempt.number]
+    if all(each.outcome in (None, Outcome.SUCCEEDED) for each in later):
+        return intent.last_error
+    letters = (letter for letter in _letters_of(saga, intent) if letter.opened_time == attempt.end_time)
+    is_unanswered = not attempt.status_code and attempt.outcome is Outcome.UNKNOWN and not intent.by_client
+    is_orphan = is_unanswered and not intent.is_child and later[0].node != attempt.node
+    return next((letter.last_error for letter in letters), ORPHANED_MESSAGE if is_orphan else "")
 
 
-def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, was_blocked: bool) -> Iterator[_SpanData]:
-    if intent.state in (IntentState.PENDING, IntentState.WAITING) and _runs_after_end(saga, intent.step):
-        return
-    step = saga.plan.by_name[intent.step]
-    if intent.direction is Direction.ACTION and (intent.bypassed or not step.has_action):
-        yield _step_span(saga, intent)
-    may_change, last_failed = bool(errors) or was_blocked, _attempt_of_last_error(intent)
-    for attempt in intent.attempts[:-1] if intent.in_flight else intent.attempts:
+def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> Iterator[_SpanData]:
+    for attempt in attempts:
         outcome = attempt.outcome or Outcome.UNKNOWN
         attributes: _Attributes = {
             names.RPC_SYSTEM: names.GRPC,
@@ -308,16 +418,17 @@ def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, wa
             names.TRACE_NODE: attempt.node,
             names.TRACE_OUTCOME: outcome.value.lower(),
         }
-        final = not may_change or (outcome is Outcome.SUCCEEDED and intent.direction is not Direction.LOOKUP)
-        if intent.participant and final:
+        if intent.participant:
             attributes[names.TRACE_PARTICIPANT] = intent.participant
         if attempt.status_code:
-            attributes[names.RPC_STATUS_CODE] = attempt.status_code
-        end_time = attempt.end_time or (intent.updated_time if final else attempt.start_time)  # none after a crash
+            attributes[names.RPC_STATUS_CODE] = attributes[names.RPC_RESPONSE_STATUS_CODE] = attempt.status_code
+        end_time = attempt.end_time or intent.updated_time
         error, message = None, ""
         if attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
             error = attributes[names.ERROR_TYPE] = attempt.status_code or outcome.value.lower()
-            message = intent.last_error if final and attempt is last_failed else errors.get(end_time, "")
+            message = _error_message(saga, intent, attempt)
+            if not attempt.status_code and message.startswith(ORPHANED_MESSAGE):
+                error = INTERRUPTED
         events = [_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]})] if message else []
         raised = (_EFFECT_EXCEPTION if intent.by_client else _HANDLER_EXCEPTION).match(message)
         if raised and outcome is Outcome.UNKNOWN:  # the process that raised it may have no OpenTelemetry SDK

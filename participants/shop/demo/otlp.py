@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from importlib import import_module
@@ -13,12 +14,12 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceRequest,
     ExportTraceServiceResponse,
 )
-from opentelemetry.proto.trace.v1.trace_pb2 import Span as OtlpSpan
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable, Mapping
 
     from opentelemetry.proto.common.v1.common_pb2 import KeyValue
+    from opentelemetry.proto.trace.v1.trace_pb2 import Span as OtlpSpan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,8 +33,10 @@ class Span:
     parent_id: str
     kind: int
     is_error: bool
+    status_message: str
     start_ns: int
     end_ns: int
+    arrival_ns: int
     attributes: Mapping[str, str | int | bool]
     events: tuple[str, ...]
     trace_state: str
@@ -45,29 +48,29 @@ class Span:
 
 @dataclass(slots=True)
 class SpanCollector:
-    """Collects each span once. `conflicts` lists spans that were exported again with different content."""
+    """Collects each span once. `duplicates` lists the further copies."""
 
     address: str = ""
     spans: list[Span] = field(default_factory=list[Span])
-    conflicts: list[tuple[OtlpSpan, OtlpSpan]] = field(default_factory=list[tuple[OtlpSpan, OtlpSpan]])
-    _known: dict[tuple[bytes, bytes], OtlpSpan] = field(default_factory=dict[tuple[bytes, bytes], OtlpSpan])
+    duplicates: list[Span] = field(default_factory=list[Span])
+    requests: list[ExportTraceServiceRequest] = field(default_factory=list[ExportTraceServiceRequest])
+    _known: set[tuple[bytes, bytes]] = field(default_factory=set[tuple[bytes, bytes]])
 
     async def Export(self, request: ExportTraceServiceRequest, _: Any, /) -> ExportTraceServiceResponse:
         """Handle `TraceService.Export`."""
+        self.requests.append(request)
         self.add_spans(request)
         return ExportTraceServiceResponse()
 
     def add_spans(self, request: ExportTraceServiceRequest) -> None:
-        """Store the new spans of an export request."""
+        """Store the spans of an export request."""
         for of_resource in request.resource_spans:
             service = str(attributes_of(of_resource.resource.attributes).get("service.name", ""))
             for of_scope in of_resource.scope_spans:
                 for span in of_scope.spans:
-                    first = self._known.setdefault((span.trace_id, span.span_id), span)
-                    if first is span:
-                        self.spans.append(_span(service, span))
-                    elif first != span:
-                        self.conflicts.append((first, span))
+                    key = span.trace_id, span.span_id
+                    (self.duplicates if key in self._known else self.spans).append(_span(service, span))
+                    self._known.add(key)
 
 
 @asynccontextmanager
@@ -94,8 +97,10 @@ def _span(service: str, span: OtlpSpan) -> Span:
         parent_id=span.parent_span_id.hex(),
         kind=span.kind,
         is_error=span.status.code == span.status.STATUS_CODE_ERROR,
+        status_message=span.status.message,
         start_ns=span.start_time_unix_nano,
         end_ns=span.end_time_unix_nano,
+        arrival_ns=time.time_ns(),
         attributes=attributes_of(span.attributes),
         events=tuple(event.name for event in span.events),
         trace_state=span.trace_state,

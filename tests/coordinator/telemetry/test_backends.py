@@ -68,6 +68,6 @@ async def test_close_stops_exporter_threads() -> None:
         exports = Exports(Settings.load(otlp_endpoint=endpoint).telemetry(), clock=SystemClock(), node_name="")
         assert exports.traces is not None
         for _ in range(SAGAS_LEFT):
-            exports.traces.saga_moved(saga)
+            exports.traces.saga_started(saga)
         await asyncio.to_thread(exports.close)
         await eventually(lambda: not exporting(), what="the exporters' end", bound_s=4)

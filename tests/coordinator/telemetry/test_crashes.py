@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends import Committed, Compensated, SagaClient
+from amends_coordinator.telemetry.tracing import INTERRUPTED
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.test_traces import assert_whole, attempts_of
 from tests.support.scenarios.sagas import Scene, scene, steps
@@ -63,9 +64,33 @@ async def test_spans_lost_in_a_crash_are_replayed(tmp_path: Path) -> None:
     assert sent_attempts(spans) == ["a/action#1 succeeded", "b/action#1 rejected", "a/compensation#1 succeeded"]
 
 
+async def test_survivor_replays_a_running_saga_of_the_node_that_it_fences(postgres_ledger: str, tmp_path: Path) -> None:
+    saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
+    cluster = {"AMENDS_LEDGER_URL": postgres_ledger, "AMENDS_LEASE_TTL_S": "3", "AMENDS_HEARTBEAT_INTERVAL_S": "1"}
+    async with (
+        receiver() as sink,
+        absent() as closed,
+        scene(tmp_path, AMENDS_OTLP_ENDPOINT=closed, **cluster) as stage,
+    ):
+        stage.script(b=["hold", "ok"])
+        async with SagaClient(stage.coordinator.address) as client:
+            await client.start(saga, ScenarioInput(), saga_id="order-1")
+        await eventually(partial(_begun, stage, 1), what="the second step", bound_s=30)
+        await stage.coordinator.kill()
+        stage.coordinator.set(AMENDS_OTLP_ENDPOINT=f"http://{sink.address}")
+        await stage.coordinator.start()
+        async with SagaClient(stage.coordinator.address) as client:
+            assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Committed)
+        spans = await whole_trace(stage, sink)
+    assert sent_attempts(spans) == ["a/action#1 succeeded", "b/action#1 unknown", "b/action#2 succeeded"]
+
+
 async def test_saga_is_one_trace_across_two_crashes(tmp_path: Path) -> None:
     saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
-    async with receiver() as sink, scene(tmp_path, AMENDS_OTLP_ENDPOINT=f"http://{sink.address}") as stage:
+    async with (
+        receiver(allows_duplicates=True) as sink,
+        scene(tmp_path, AMENDS_OTLP_ENDPOINT=f"http://{sink.address}") as stage,
+    ):
         stage.script(b=["hold", "hold", "ok"])
         async with SagaClient(stage.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="order-1")
@@ -82,3 +107,4 @@ async def test_saga_is_one_trace_across_two_crashes(tmp_path: Path) -> None:
     ]  # fmt: skip
     nodes = [span["amends.node"] for span in spans if span.attributes.get("amends.step") == "b"]
     assert len(set(nodes)) == 3
+    assert [span["amends.step"] for span in spans if span.status_message == INTERRUPTED] == ["b", "b"]

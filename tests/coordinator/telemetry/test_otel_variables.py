@@ -108,7 +108,7 @@ async def test_each_signal_has_its_own_endpoint_and_loopback_skips_the_proxy(ote
             for name in ("no_proxy", "NO_PROXY", "https_proxy", "grpc_proxy"):
                 monkeypatch.delenv(name, raising=False)
             exports = Exports(Settings.load().telemetry(), clock=SystemClock(), node_name="")
-            exports.traces.saga_moved(failed_saga(compiled_errand()).saga)
+            exports.traces.saga_started(failed_saga(compiled_errand()).saga)
             await asyncio.to_thread(exports.close)
     assert list(requests) == ["/my-traces"]
     assert (bool(traces.spans), bool(sink.series), sink.spans) == (True, True, [])

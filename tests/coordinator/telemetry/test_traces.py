@@ -2,28 +2,17 @@
 
 from __future__ import annotations
 
-import itertools
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import grpc
 import pytest
-from opentelemetry.sdk.resources import Resource
 
 from amends import Committed, Compensated, Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import RetryDeadLetter
-from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.events import AttemptEnded, Started, Woken
-from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.telemetry.tracing import SagaTraces
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.scenario import SOON
 from tests.support.api.client_driven import RawClient
-from tests.support.core.sagas import at, retry, saga_of, step
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, steps
@@ -38,10 +27,6 @@ BOUND = timedelta(seconds=30)
 CLIENT_KIND = 3
 NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="sold out")
 LOST = Reply(code=grpc.StatusCode.UNAVAILABLE, text="gone")
-OK, REFUSED = (
-    AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b""),
-    AttemptResult(outcome=Outcome.REJECTED),
-)
 ONCE_MORE = Retry(initial_delay=timedelta(milliseconds=10), maximum_delay=timedelta(milliseconds=10))
 
 
@@ -99,6 +84,7 @@ async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: P
     assert sent == {f"00-{span.trace_id}-{span.span_id}-01" for span in spans if span is not root}
     failed = next(span for span in spans if span.is_error)
     assert (failed["rpc.system.name"], failed["rpc.response.status_code"]) == ("grpc", "UNAVAILABLE")
+    assert failed["rpc.status_code"] == failed.status_message == "UNAVAILABLE"
     assert failed["server.address"] == failed["amends.participant"]
     assert failed.name == failed["rpc.method"] == "scenario.v1.StepService/Do"
 
@@ -173,8 +159,8 @@ async def test_caller_context_passes_through_without_an_exporter(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.infrastructure
-async def test_repairs_and_restarts_never_change_an_exported_span(sink, tmp_path, monkeypatch):
-    """The receiver fails the test if one span id arrives with different content."""
+async def test_repairs_and_restarts_repeat_no_span(sink, tmp_path, monkeypatch):
+    """The receiver fails the test if a span arrives twice."""
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "20")
     replies = [NO, Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="still no"), Reply()]
     async with raw_steps({"b": [NO], "undo_a": replies}) as participant:
@@ -213,34 +199,17 @@ async def test_client_driven_saga_is_traced_and_counted(sink, tmp_path):
     assert attempts_of(spans) == ["a/action#1 succeeded", "hotel/action#1 succeeded"]
 
 
-def test_bulk_repair_exports_each_call_and_not_the_whole_saga_again():
-    exported, config = [], SimpleNamespace(ratio=1.0, parent_based=True, slow_s=1.0, keep_failed=True)
-    traces = SagaTraces(SimpleNamespace(on_end=exported.append), resource=Resource({}), config=config)
-    items = step("f", budget=retry(refusals=1), needs_response=False).fanned_out(64, lambda _: 20)
-    saga, calls, clock = saga_of(items, step("last", after=["f"])), [], map(at, itertools.count(0, 0.001))
-
-    def apply(decision):
-        nonlocal saga
-        before, saga = saga.state, decision.saga
-        calls.extend(decision.records.announced)
-        for intent in decision.records.intents:
-            traces.intent_moved(saga, intent)
-        if saga.state is not before:
-            traces.saga_moved(saga)
-
-    def answer(is_refused):
-        while calls:
-            call = calls.pop(0)
-            apply(decide(saga, AttemptEnded(next(clock), *call.key, call.attempt, REFUSED if is_refused(call) else OK)))
-
-    apply(decide(saga, Started(next(clock))))
-    answer(lambda call: call.step == "last" or call.direction == "COMPENSATION")
-    whole_count = len(exported)
-    for number, letter in enumerate(saga.dead_letters, start=1):
-        apply(decide_command(saga, RetryDeadLetter(at=next(clock), letter=letter.id)))
-        apply(decide(saga, Woken(next(clock))))
-        answer(lambda _: False)
-        assert len({span.context.span_id for span in exported}) >= whole_count + number
-    assert saga.state == "COMPENSATED"
-    assert len(exported) < 4 * whole_count
-    assert len({span.to_json() for span in exported}) == len({span.context.span_id for span in exported})
+@pytest.mark.slow
+async def test_sleeping_saga_shows_its_calls_and_a_restart_repeats_none(sink, tmp_path):
+    saga = steps("a")
+    saga.sleep("nap", timedelta(minutes=1))
+    async with raw_steps() as participant:
+        async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator:
+            await coordinator.announce("steps", participant.address)
+            await coordinator.client.start(saga, ScenarioInput(), saga_id="s-1")
+            assert attempts_of(await sink.trace("s-1", span_count=1)) == ["a/action#1 succeeded"]
+        async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator:
+            await coordinator.sagas.AbortSaga(saga_service_pb2.AbortSagaRequest(saga_id="s-1", reason="enough"))
+            spans = await sink.trace("s-1", span_count=4)
+    assert attempts_of(spans) == ["a/action#1 succeeded", "a/compensation#1 succeeded"]
+    assert {span.name for span in spans} >= {"saga scenario-a", "sleep nap"}

@@ -182,6 +182,18 @@ async def test_workers_of_one_host_export_metrics_under_different_names(url):
     assert sink.instance_id == f"web-{os.getpid()}"
 
 
+async def test_restart_exports_no_span_again(url):
+    async with receiver() as sink:
+        for saga_id in ("first", "second"):
+            async with amends.embedded(
+                url, services=SERVICES, settings={"otlp_endpoint": f"http://{sink.address}"}
+            ) as client:
+                async with client.saga("empty", saga_id=saga_id):
+                    pass
+                await sink.trace(saga_id, span_count=1)
+    assert [span["amends.saga.id"] for span in sink.spans] == ["first", "second"]
+
+
 def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
     monkeypatch.setenv("OTEL_METRICS_EXPORTER", "prometheus,console")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://localhost:1")

@@ -136,6 +136,9 @@ class Telemetry:
         self.started.append(saga.id)
         self.plant("saga_started")
 
+    def saga_written(self, before: Saga, decision: object) -> None:
+        self.plant("saga_written")
+
     def saga_moved(self, saga: Saga) -> None:
         self.moved.append(saga.state)
         self.plant("saga_moved")

@@ -89,12 +89,12 @@ class Receiver(SpanCollector):
 
 
 @asynccontextmanager
-async def receiver() -> AsyncGenerator[Receiver]:
-    """Run a receiver. On exit, fail if one span id arrived with different contents."""
+async def receiver(*, allows_duplicates: bool = False) -> AsyncGenerator[Receiver]:
+    """Run a receiver. On exit, fail if a span arrived twice, which only a crash or a timed-out export may cause."""
     sink = Receiver()
     async with serve(sink, ("Trace", "Metrics")):
         yield sink
-    assert not sink.conflicts, f"a span id was exported with different content: {sink.conflicts[0]}"
+    assert allows_duplicates or not sink.duplicates, f"a span was exported twice: {sink.duplicates[0]}"
 
 
 @contextmanager

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 
 class MemoryClusterStore(MemoryAccess):
+    crashed_nodes: Sequence[NodeId] = ()
+
     @property
     def shared(self) -> bool:
         return self.store.shared

@@ -68,6 +68,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         self._make_plan = plans
         if not store.shared:
             store.holder = node
+            self.crashed_nodes = [other for other, row in store.nodes.items() if not row.fenced]
             self._release([other for other, row in store.nodes.items() if not row.released], crashed=True)
         started = Instant(time.time_ns() // 1_000) if store.clock is None else store.clock()
         store.nodes[node] = Node(started=started, lease_s=lease_s)

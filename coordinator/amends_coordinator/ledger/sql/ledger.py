@@ -175,6 +175,7 @@ class SqlLedger:
         self._live = LiveSagas()
         self.keeps_whole_responses = False
         self.unlimited_until: Instant | None = None
+        self.crashed_nodes: Sequence[NodeId] = ()
 
     @property
     def statistics(self) -> Statistics:
@@ -225,6 +226,8 @@ class SqlLedger:
             if self._name:
                 membership.name_new_ledger(connection, self._name_if_new)
                 membership.require_name(connection, self._name)
+            if not self.shared:
+                self.crashed_nodes = membership.unfenced_nodes(connection)
             foreign = membership.register(connection, self._dialect, access.node, lease_s, self._application)
             if foreign is None:
                 register_key(connection, self._dialect, access.node)

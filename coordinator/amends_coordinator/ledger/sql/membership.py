@@ -94,6 +94,10 @@ def register(
     return None
 
 
+def unfenced_nodes(connection: Connection) -> list[NodeId]:
+    return [NodeId(each) for each in connection.scalars(select(node.c.node_id).where(~node.c.fenced))]
+
+
 def name_new_ledger(connection: Connection, name: str) -> None:
     """Store a name if no node has used the ledger, so that no key changes. Call it in the transaction of `register`."""
     unnamed = select(compatibility.c.oldest_revision).where(compatibility.c.ledger_name.is_(None))

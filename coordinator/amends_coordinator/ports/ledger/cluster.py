@@ -96,6 +96,11 @@ class ClusterStore(Protocol):
         """When the last saga started that the open ledger held before its upgrade to a size limit per saga."""
         ...
 
+    @property
+    def crashed_nodes(self) -> Sequence[NodeId]:
+        """The nodes that `open` fenced, because they had not closed an unshared ledger."""
+        ...
+
     async def heartbeat(self, now: Instant) -> None:
         """Write this node's heartbeat in its own transaction."""
         ...

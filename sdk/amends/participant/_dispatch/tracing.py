@@ -2,8 +2,7 @@
 
 Only the OpenTelemetry API is used. A call without `traceparent` gets no span. Neither does an unsampled call, unless
 the application's sampler may record it. If gRPC's instrumentation has started a server span for the call, that span
-gets the step's attributes instead. Attribute names follow the RPC semantic conventions 1.40, in which the status
-code attribute is not yet stable.
+gets the step's attributes instead. Attribute names follow the RPC semantic conventions 1.45.
 """
 
 from __future__ import annotations
@@ -32,7 +31,8 @@ if TYPE_CHECKING:
 
 RPC_SYSTEM = "rpc.system.name"
 RPC_METHOD = "rpc.method"
-RPC_STATUS_CODE = "rpc.response.status_code"
+RPC_STATUS_CODE = "rpc.status_code"
+RPC_RESPONSE_STATUS_CODE = "rpc.response.status_code"  # the deprecated name of the same value
 ERROR_TYPE = "error.type"
 SAGA_ID = "amends.saga.id"
 STEP = "amends.step"
@@ -106,7 +106,7 @@ class StepSpan:
         if self._span is None or not self._span.is_recording():
             return
         code = grpc.StatusCode.OK if isinstance(verdict, Answer) else verdict.code
-        self._span.set_attribute(RPC_STATUS_CODE, code.name)
+        self._span.set_attributes({RPC_STATUS_CODE: code.name, RPC_RESPONSE_STATUS_CODE: code.name})
         if code in ERROR_CODES:
             self._span.set_attribute(ERROR_TYPE, code.name)
             self._span.set_status(Status(StatusCode.ERROR))

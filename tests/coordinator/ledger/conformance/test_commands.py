@@ -166,7 +166,11 @@ async def test_incarnations_are_listed(rig: Rig) -> None:
         ("node-1", after(4), True),
     ]
     assert rows[0].started_time >= rows[1].started_time
+    assert list(again.crashed_nodes) == ([] if again.shared else ["node-1"])
     await again.close()
+    third = await opened(rig, NodeId("node-3"))
+    assert not third.crashed_nodes
+    await third.close()
 
 
 @pytest.mark.parametrize(

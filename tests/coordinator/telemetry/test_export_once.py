@@ -1,0 +1,192 @@
+"""Which write exports which span. Every write gets a new `SagaTraces`, as if another node had loaded the saga."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+from opentelemetry.sdk.resources import Resource
+
+from amends_coordinator.core.command_rules import decide_command
+from amends_coordinator.core.commands import CommandRefusedError, RetryDeadLetter
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, Started, Woken
+from amends_coordinator.core.tracing import EXPORTED_STATES
+from amends_coordinator.ports.ledger import NodeRow
+from amends_coordinator.telemetry import tracing
+from amends_coordinator.telemetry.tracing import INTERRUPTED, SagaTraces
+from tests.support.core.sagas import at, retry, saga_of, step
+from tests.verification.model.answers import NOT_SENT, OK, REFUSED_SEALED
+from tests.verification.model.histories import History
+
+pytestmark = pytest.mark.telemetry
+
+PATIENT = retry(refusals=1, initial_s=0.002, maximum_s=0.002)
+
+
+class Backend:
+    """Receives the spans of one saga, and records its outcomes as `amends.saga.ended` counts them."""
+
+    def __init__(self, saga, *, ratio=1.0):
+        self.saga, self.spans, self.outcomes, self._ratio = saga, [], [], ratio
+        self._clock = itertools.count(0.001, 0.001)
+
+    def traces(self):
+        sampling = {"ratio": self._ratio, "parent_based": True, "slow_s": math.inf, "keep_failed": True}
+        config = SimpleNamespace(**sampling, span_delay_ms=1_000, otlp_traces=SimpleNamespace(timeout_s=2))
+        return SagaTraces(SimpleNamespace(on_end=self.spans.append), resource=Resource({}), config=config)
+
+    def now(self, skip_s=0):
+        self._clock = itertools.count(next(self._clock) + skip_s, 0.001)
+        return at(next(self._clock))
+
+    def write(self, decision):
+        before, self.saga = self.saga, decision.saga
+        self.traces().saga_written(before, decision)
+        if self.saga.state is not before.state and self.saga.state in EXPORTED_STATES:
+            self.outcomes.append(self.saga.state)
+
+    def decide(self, event):
+        self.write(decide(self.saga, event))
+
+    def answer(self, result):
+        call = next(each for each in self.saga.intents if each.in_flight)
+        self.decide(AttemptEnded(self.now(), *call.key, call.attempt, result))
+
+    def repair(self, letter):
+        self.write(decide_command(self.saga, RetryDeadLetter(at=self.now(), letter=letter.id)))
+        self.decide(Woken(self.now()))
+
+    async def replay(self, node, *, heartbeat_time, fenced_time):
+        stored = SimpleNamespace(saga=self.saga, owner=None, purged=None)
+
+        def returns(value):
+            async def method(*_, **__):
+                return value
+
+            return method
+
+        ledger = SimpleNamespace(
+            list_nodes=returns([NodeRow(node_id=node, started_time=0, heartbeat_time=heartbeat_time, fenced=True)]),
+            list_sagas=returns(SimpleNamespace(sagas=[stored], next=None)),
+            load=returns(stored),
+            shared=True,
+        )
+        self.spans.clear()
+        await self.traces().replay(ledger, node, fenced_time=fenced_time)
+
+    @property
+    def attempts(self):
+        keys = ("amends.step", "amends.direction", "amends.attempt")
+        return [tuple(span.attributes[key] for key in keys) for span in self.spans if keys[2] in span.attributes]
+
+    @property
+    def states(self):
+        return [span.attributes["amends.saga.state"] for span in self.spans if "amends.saga.state" in span.attributes]
+
+    @property
+    def duplicates(self):
+        counts = Counter(span.context.span_id for span in self.spans)
+        return [(span.name, dict(span.attributes)) for span in self.spans if counts[span.context.span_id] > 1]
+
+
+class TickingHistory(History):
+    """No two writes have the same time, as on a real clock."""
+
+    def _cause(self):
+        self._now += 1
+        return super()._cause()
+
+
+@pytest.mark.parametrize("first", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(6, 120, 6))])
+def test_random_histories_export_each_span_once_and_one_span_per_outcome(first, monkeypatch):
+    """Histories have repairs, terminations, crashes, lookups, children, fan-outs and clients."""
+    for seed in range(first, first + 6):
+        monkeypatch.setattr(tracing, "FIRST_ATTEMPTS_KEPT", 5 if seed % 5 < 2 else 0)  # few calls have six attempts
+        history = TickingHistory(seed, has_children=seed % 4 == 1)
+        sampled, unsampled = Backend(history.saga), Backend(history.saga, ratio=0.0)
+        for _, decision in history:
+            if not isinstance(decision, CommandRefusedError) and decision.changed:
+                sampled.write(decision)
+                unsampled.write(decision)
+        whole = Backend(sampled.saga)
+        whole.traces().saga_started(whole.saga)
+        is_kept = unsampled.spans or whole.saga.state in ("COMPENSATED", "COMPENSATION_FAILED")
+        for backend in (sampled, unsampled) if is_kept else (sampled,):
+            assert backend.duplicates == [], seed
+            assert [state for state in backend.states if state != "COMPENSATING"] == backend.outcomes, seed
+            wanted = {span.context.span_id for span in whole.spans if not span.name.endswith("(continued)")}
+            assert wanted <= {span.context.span_id for span in backend.spans}, seed
+
+
+def test_a_call_is_exported_by_the_write_that_ends_it():
+    backend = Backend(saga_of(step("a"), step("b", after=["a"])))
+    backend.decide(Started(backend.now()))
+    backend.answer(OK)
+    assert (backend.attempts, backend.states) == ([("a", "action", 1)], [])
+
+
+def test_only_the_first_five_and_last_twenty_attempts_get_spans():
+    backend = Backend(saga_of(step("a", budget=PATIENT)))
+    backend.decide(Started(backend.now()))
+    for _ in range(39):
+        backend.answer(NOT_SENT)
+        backend.decide(Woken(backend.now(0.01)))
+    assert [number for *_, number in backend.attempts] == [1, 2, 3, 4, 5]
+    backend.answer(OK)
+    assert [number for *_, number in backend.attempts] == [*range(1, 6), *range(21, 41)]
+
+
+@pytest.mark.parametrize("ratio", [1.0, 0.0])
+def test_an_interrupted_call_says_so_even_if_a_later_error_replaced_its_own(ratio):
+    backend = Backend(saga_of(step("a")), ratio=ratio)
+    backend.decide(Started(backend.now()))
+    backend.decide(Adopted(replace(backend.now(), node="successor")))
+    backend.answer(REFUSED_SEALED)
+    statuses = [span.status.description for span in backend.spans if "amends.attempt" in span.attributes]
+    assert statuses == [INTERRUPTED, REFUSED_SEALED.status_code]
+
+
+def test_bulk_repair_exports_each_call_once():
+    items = step("f", budget=retry(refusals=1), needs_response=False).fanned_out(64, lambda _: 20)
+    backend = Backend(saga_of(items, step("last", after=["f"])))
+    backend.decide(Started(backend.now()))
+    for result in [OK] * 20 + [REFUSED_SEALED] * 21:
+        backend.answer(result)
+    for letter in backend.saga.dead_letters:
+        backend.repair(letter)
+        backend.answer(OK)
+    assert backend.states == backend.outcomes == [*["COMPENSATION_FAILED"] * 20, "COMPENSATED"]
+    assert (len(backend.attempts), backend.duplicates) == (61, [])
+
+
+async def test_replay_repeats_only_what_the_crashed_node_may_have_queued():
+    backend = Backend(saga_of(step("a"), step("b", after=["a"]), step("c", after=["b"])))
+    backend.decide(Started(backend.now()))
+    backend.answer(OK)
+    beat = backend.now(6)
+    backend.answer(OK)
+    fenced_time = backend.now(1).now
+    backend.decide(Adopted(replace(backend.now(), node="successor")))
+    backend.answer(OK)
+    await backend.replay(beat.node, heartbeat_time=beat.now, fenced_time=fenced_time)
+    assert (backend.attempts, backend.states) == ([("b", "action", 1)], [])
+    await backend.replay("bystander", heartbeat_time=beat.now, fenced_time=fenced_time)
+    assert backend.spans == []
+
+
+@pytest.mark.parametrize(("idle_s", "span_count"), [(1, 4), (6, 0)])
+async def test_replay_repeats_the_whole_trace_of_an_unsampled_saga_that_has_just_failed(idle_s, span_count):
+    backend = Backend(saga_of(step("a"), step("b", after=["a"])), ratio=0.0)
+    backend.decide(Started(backend.now()))
+    backend.answer(OK)
+    backend.now(6)
+    backend.answer(REFUSED_SEALED)
+    backend.answer(OK)
+    beat = backend.now(idle_s)
+    await backend.replay(beat.node, heartbeat_time=beat.now, fenced_time=backend.now(10).now)
+    assert len(backend.spans) == span_count
