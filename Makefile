@@ -79,7 +79,7 @@ langgraph-demo: $(VENV)/.ready ## Run four orders through a LangGraph graph that
 	@$(RUN)/python -m agent_shop.demo_graph
 
 .PHONY: trace-demo
-trace-demo: $(VENV)/.ready ## Show the traces of a committed, a compensated and a recovered order
+trace-demo: $(VENV)/.ready $(if $(filter --jaeger,$(ARGS)),.tools/bin/jaeger) ## Show and check the traces of five orders; ARGS=--jaeger leaves them in a running Jaeger
 	@$(RUN)/python -m shop.demo.traces $(ARGS)
 
 ##@ Tests
@@ -281,6 +281,7 @@ help: ## Show this help
 GRPCURL_VERSION := v1.9.3
 RESTATE_VERSION := 1.8.1
 NATS_VERSION := v2.15.2
+# This module version is Jaeger 2.12.0, with the collector components 0.139.0. deploy/compose.yaml uses the same.
 JAEGER_VERSION := v1.75.0
 
 # Go's caches stay inside this checkout unless GOCACHE and GOMODCACHE are set.

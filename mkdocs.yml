@@ -96,6 +96,7 @@ nav:
       - guides/inspecting.md
       - guides/dead-letters.md
       - guides/holds.md
+      - guides/tracing.md
       - guides/alerts.md
       - guides/grpcurl.md
   - Concepts:

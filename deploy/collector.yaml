@@ -1,4 +1,5 @@
 # An OpenTelemetry Collector that receives OTLP, forwards traces to Jaeger and exposes metrics to Prometheus.
+# It also counts and times sagas from their spans; docs/guides/tracing.md has the queries.
 # On coordinators, set AMENDS_OTLP_ENDPOINT=http://collector:4317
 #
 # The Jaeger binary can also run this file. For Tempo or a hosted backend, change the endpoint of the
@@ -19,6 +20,26 @@ processors:
     spike_limit_mib: 100
   batch:
     timeout: 1s
+  # Keeps one span per outcome of a saga: `saga NAME`, or `saga NAME (continued)` after a repair.
+  filter/outcomes:
+    error_mode: ignore
+    traces:
+      span:
+        - attributes["amends.saga.state"] == nil
+        - attributes["amends.saga.state"] == "COMPENSATING"
+
+connectors:
+  spanmetrics:
+    namespace: amends.spans
+    metrics_flush_interval: 15s
+    dimensions:
+      - name: amends.saga.definition
+      - name: amends.saga.state
+    exclude_dimensions: [span.kind, status.code]
+    histogram:
+      unit: s
+      explicit:
+        buckets: [10ms, 50ms, 100ms, 250ms, 500ms, 1s, 2500ms, 5s, 10s, 30s, 1m, 5m, 30m, 1h, 6h, 24h]
 
 exporters:
   # `job` is the resource's service.name, `instance` its service.instance.id (AMENDS_NODE_NAME, else the host's name).
@@ -36,7 +57,11 @@ service:
       receivers: [otlp]
       processors: [memory_limiter, batch]
       exporters: [otlp/traces]
-    metrics:
+    traces/outcomes:
       receivers: [otlp]
+      processors: [memory_limiter, filter/outcomes]
+      exporters: [spanmetrics]
+    metrics:
+      receivers: [otlp, spanmetrics]
       processors: [memory_limiter, batch]
       exporters: [prometheus]

@@ -73,10 +73,10 @@ services:
     command: shop.place_orders --coordinator=node-1:7070,node-2:7070
 
   collector:
-    image: otel/opentelemetry-collector-contrib:0.123.0
+    image: otel/opentelemetry-collector-contrib:0.139.0
     volumes: ["./collector.yaml:/etc/otelcol-contrib/config.yaml:ro"]
   jaeger:
-    image: jaegertracing/jaeger:2.10.0
+    image: jaegertracing/jaeger:2.12.0
     ports: ["127.0.0.1:16686:16686"]
   prometheus:
     image: prom/prometheus:v3.5.0

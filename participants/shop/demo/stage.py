@@ -119,6 +119,13 @@ class Stage:
         killed.kill()
         return killed.process.pid
 
+    async def restart_coordinator(self) -> None:
+        """Stop the coordinator with SIGTERM, and start another."""
+        running, self._coordinator = [] if self._coordinator is None else [self._coordinator], None
+        if await asyncio.to_thread(stop_children, running):
+            raise DemoFailedError(f"the coordinator did not stop cleanly:\n{running[0].log_tail()}")
+        await self.start_coordinator()
+
     async def wait_until(self, condition: Callable[[], Awaitable[T | None]], *, what: str, timeout_s: float) -> T:
         """Poll `condition` until it returns a value. Fail on timeout or if a process exits."""
         give_up_time = time.monotonic() + timeout_s

@@ -1,25 +1,34 @@
-"""`make trace-demo`: prints the traces of a committed order, a compensated order and one that survives a crash.
+"""`make trace-demo`: prints the traces of five orders, through a crash, a rollback, a repair, a sleep and a restart.
 
-The received spans are checked against the attempts in the ledger.
+The received spans are checked against the attempts in the ledger. Each must arrive once, within 10 s of its end.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 import sys
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
+import grpc
 from rich.tree import Tree
 
+import amends
 from amends import SagaClient
 from amends.cli.render import show
 from amends.v1 import saga_pb2
+from amends.v1.operator_service_pb2 import RetryDeadLetterRequest, TerminateSagaRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from shop.demo import jaeger
 from shop.demo.otlp import SpanCollector, serve
-from shop.demo.play import play
+from shop.demo.play import ENDED, SAGA_TIMEOUT_S, play
 from shop.demo.stage import fresh_stage
-from shop.demo.stories import HOLDS, STORIES
+from shop.demo.stories import HOLDS, STORIES, order_of
+from shop.orders.v1.orders_pb2 import PlaceOrder
+from shop.saga import Reserve
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,8 +37,10 @@ if TYPE_CHECKING:
 
     from amends.v1.saga_pb2 import Saga
     from shop.demo.otlp import Span
+    from shop.demo.stage import Stage
 
-ORDERS = (STORIES[0], STORIES[1], STORIES[3])
+COMMITTED, COMPENSATED, _, CRASHED = STORIES
+LATE_S = 10
 ARRIVAL_BOUND_S = 20.0
 CLIENT_KIND = 3
 DIRECTIONS = {
@@ -37,6 +48,11 @@ DIRECTIONS = {
     saga_pb2.DIRECTION_COMPENSATION: "compensation",
     saga_pb2.DIRECTION_LOOKUP: "lookup",
 }
+
+# It sleeps for longer than LATE_S, so its call would be late if it were exported with the saga.
+preorder = amends.Saga("preorder", input=PlaceOrder)
+preorder.step("reserve", Reserve(sku=preorder.input.sku, quantity=preorder.input.quantity))
+preorder.sleep("cooling_off", timedelta(seconds=LATE_S + 1))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,9 +79,11 @@ def trace_of(saga: Saga, sink: SpanCollector) -> Trace:
         for intent in saga.intents
         for attempt in intent.attempts
     }
-    roots = [span for span in about if span.name.startswith("saga ")]
+    roots = [span for span in about if span.name.startswith("saga ") and not span.parent_id]
+    states = {span.attributes.get("amends.saga.state") for span in about}
+    has_outcome = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_") in states
     seen = {_attempt(span) for span in about if span.kind == CLIENT_KIND}
-    missing = sorted(wanted - seen) + ([] if roots else ["the saga itself"])
+    missing = sorted(wanted - seen) + ([] if roots and has_outcome else ["the saga itself"])
     orphans = [span for span in about if span.parent_id not in known and span not in roots]
     return Trace(saga_id=saga.saga_id, spans=about, missing=missing, orphans=orphans)
 
@@ -74,20 +92,19 @@ def _attempt(span: Span) -> str:
     return f"{span['amends.step']}/{span['amends.direction']}#{span['amends.attempt']}"
 
 
-async def arrived(saga: Saga, sink: SpanCollector) -> Trace:
+async def arrived(saga: Saga, sink: SpanCollector) -> None:
     """Wait until a saga's trace is complete or the timeout expires."""
     end_s = asyncio.get_running_loop().time() + ARRIVAL_BOUND_S
     while True:
         trace = trace_of(saga, sink)
-        whole = not trace.missing and not trace.orphans
-        if whole or asyncio.get_running_loop().time() > end_s:
-            return trace
+        if not (trace.missing or trace.orphans) or asyncio.get_running_loop().time() > end_s:
+            return
         await asyncio.sleep(0.05)
 
 
 def _as_tree(trace: Trace) -> Tree:
     tree = Tree(f"[bold]trace {' '.join(sorted(trace.trace_ids))}[/] of {trace.saga_id}")
-    _add_children(tree, [span for span in trace.spans if span.name.startswith("saga ")], trace.spans)
+    _add_children(tree, [span for span in trace.spans if not span.parent_id], trace.spans)
     return tree
 
 
@@ -103,22 +120,66 @@ def _line(span: Span) -> str:
     if "amends.attempt" in span.attributes:
         what.append(_attempt(span))
     what += [str(span.attributes[key]) for key in ("amends.outcome", "amends.saga.state") if key in span.attributes]
+    if span.status_message.startswith("interrupted"):
+        what.append(f"[red]{span.status_message}[/]")
     if "amends.node" in span.attributes:
         what.append(f"[dim]by {span['amends.node']}[/]")
     return f"{'  '.join(what)}  {took_ms:.1f} ms"
 
 
-async def _run(console: Console) -> int:
+async def _start_preorder(stage: Stage, client: SagaClient, saga_id: str) -> None:
+    async def sleeps() -> bool | None:
+        return any(intent.step == "cooling_off" for intent in (await client.get(saga_id)).intents) or None
+
+    await client.start(preorder, order_of("erin", sku="teapot", country="Ghana"), saga_id=saga_id)
+    await stage.wait_until(sleeps, what=f"{saga_id} to sleep", timeout_s=SAGA_TIMEOUT_S)
+
+
+async def _ended(stage: Stage, client: SagaClient, saga_id: str) -> Saga:
+    async def ended() -> Saga | None:
+        saga = await client.get(saga_id)
+        return saga if saga.state in ENDED else None
+
+    return await stage.wait_until(ended, what=f"{saga_id} to end", timeout_s=SAGA_TIMEOUT_S)
+
+
+async def _repair(stage: Stage, client: SagaClient, saga_id: str) -> Saga:
+    """Terminating a saga parks its compensation. Retrying that dead letter completes the rollback."""
+    await _start_preorder(stage, client, saga_id)
+    async with grpc.aio.insecure_channel(stage.address) as channel:
+        operator = OperatorServiceStub(channel)
+        stopped = await operator.TerminateSaga(TerminateSagaRequest(saga_id=saga_id, reason="suspected fraud"))
+        for letter in stopped.saga.dead_letters:
+            await operator.RetryDeadLetter(RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason="undo"))
+    return await _ended(stage, client, saga_id)
+
+
+async def _play(stage: Stage, console: Console) -> list[Saga]:
+    # The kill finds all spans of the first coordinator in its queue. Any that it had just sent would be sent again.
+    stage.environments["coordinator"] = {"OTEL_BSP_SCHEDULE_DELAY": "3600000"}
+    with console.status("starting the coordinator and five services"):
+        await stage.start(HOLDS)
+    stage.environments.clear()
+    async with SagaClient(stage.address) as client:
+        sagas = [await play(stage, client, story, console) for story in (CRASHED, COMMITTED, COMPENSATED)]
+        console.print("\n[bold]preorder-1[/]: An operator terminates it, and then retries its parked compensation.")
+        sagas.append(await _repair(stage, client, "preorder-1"))
+        console.print("[bold]preorder-2[/]: It sleeps, while the coordinator restarts after a SIGTERM.")
+        await _start_preorder(stage, client, "preorder-2")
+        await stage.restart_coordinator()
+        return [*sagas, await _ended(stage, client, "preorder-2")]
+
+
+async def _run(console: Console, *, with_jaeger: bool) -> int:
     async with serve(SpanCollector()) as sink:
         os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://{sink.address}"
         os.environ["OTEL_METRICS_EXPORTER"] = "none"
         async with fresh_stage() as stage:
-            with console.status("starting the coordinator and five services"):
-                await stage.start(HOLDS)
-            async with SagaClient(stage.address) as client:
-                sagas = [await play(stage, client, story, console) for story in ORDERS]
+            sagas = await _play(stage, console)
             with console.status("waiting for the spans"):
-                traces = [await arrived(saga, sink) for saga in sagas]
+                for saga in sagas:
+                    await arrived(saga, sink)
+    traces = [trace_of(saga, sink) for saga in sagas]
     for trace in traces:
         console.print()
         console.print(_as_tree(trace))
@@ -126,7 +187,18 @@ async def _run(console: Console) -> int:
             console.print(f"[bold red]missing:[/] {name}")
         for span in trace.orphans:
             console.print(f"[bold red]orphan:[/] {_line(span)}")
-    return _summary(sagas, traces)
+    if with_jaeger:
+        pid, url = await jaeger.leave_running(sink.requests)
+        print(f"\nJaeger has these traces. Stop it with `kill {pid}`.")
+        for trace in traces:
+            print(f"{trace.saga_id}: {url}/api/traces/{min(trace.trace_ids)}")
+    return max(_export_summary(sink), _summary(sagas, traces))
+
+
+def _export_summary(sink: SpanCollector) -> int:
+    late_count = sum(span.arrival_ns - span.end_ns > LATE_S * 1e9 for span in sink.spans)
+    print(f"trace_export: duplicate_spans={len(sink.duplicates)} late_spans={late_count}")
+    return 1 if sink.duplicates or late_count else 0
 
 
 def _summary(sagas: Sequence[Saga], traces: Sequence[Trace]) -> int:
@@ -138,4 +210,6 @@ def _summary(sagas: Sequence[Saga], traces: Sequence[Trace]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(_run(show.console())))
+    parser = argparse.ArgumentParser(prog="make trace-demo", description=__doc__)
+    parser.add_argument("--jaeger", action="store_true", help="leave the traces in a running Jaeger (make jaeger)")
+    sys.exit(asyncio.run(_run(show.console(), with_jaeger=parser.parse_args().jaeger)))

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+from collections import Counter
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 from urllib.error import HTTPError
@@ -13,64 +14,34 @@ from urllib.request import urlopen
 
 import pytest
 
+from amends.v1 import operator_service_pb2, operator_service_pb2_grpc
+from shop.demo.jaeger import PROGRAM, QUIET, STORE
+from tests.coordinator.telemetry.evaluation import as_series, evaluate
 from tests.coordinator.telemetry.queries import ALERTS, DEPLOY, alerts, query_terms
 from tests.coordinator.telemetry.scenario import NO, run
 from tests.coordinator.telemetry.scrape import scrape
+from tests.support.docs.pages import DOCS, blocks
 from tests.support.processes import free_port, spawn_async
 from tests.support.scenarios.coordinator import in_process_coordinator
-from tests.support.scenarios.raw import raw_steps
+from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
+    from tests.coordinator.telemetry.scrape import Samples
     from tests.support.scenarios.raw import Seen
 
-pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
+pytestmark = [pytest.mark.telemetry, pytest.mark.exhaustive]
 
-NOT_TESTED = (
-    "jaeger is not on PATH and AMENDS_JAEGER is not set (with Go, in an empty "
-    "module: go get -tool github.com/jaegertracing/jaeger/cmd/jaeger@v1.76.0 && go build -o jaeger "
-    "github.com/jaegertracing/jaeger/cmd/jaeger, ten minutes of processor time)"
-)
-QUIET = ("--set", "service.telemetry.metrics.level=none")
-"""Jaeger's own metrics would need another port."""
-
-STORE = """
-extensions:
-  jaeger_storage:
-    backends:
-      memory:
-        memory:
-          max_traces: 1000
-  jaeger_query:
-    storage:
-      traces: memory
-    http:
-      endpoint: 127.0.0.1:{query}
-    grpc:
-      endpoint: 127.0.0.1:{query_grpc}
-receivers:
-  otlp:
-    protocols:
-      grpc:
-        endpoint: 127.0.0.1:{otlp}
-exporters:
-  jaeger_storage_exporter:
-    trace_storage: memory
-service:
-  extensions: [jaeger_storage, jaeger_query]
-  pipelines:
-    traces:
-      receivers: [otlp]
-      exporters: [jaeger_storage_exporter]
-"""
+DEFINITION = "scenario-a-b"
+NOT_TESTED = "Jaeger is missing: run `make jaeger`, put it on PATH, or set AMENDS_JAEGER"
 
 
 @asynccontextmanager
 async def jaeger(folder: Path, name: str, configuration: str) -> AsyncGenerator[None]:
-    program = os.environ.get("AMENDS_JAEGER") or shutil.which("jaeger")
+    program = os.environ.get("AMENDS_JAEGER") or shutil.which(PROGRAM) or shutil.which("jaeger")
     if program is None:
         pytest.skip(NOT_TESTED)
     file, log = folder / f"{name}.yaml", folder / f"{name}.log"
@@ -105,18 +76,27 @@ def ids_sent(seen: Seen) -> tuple[str, str]:
     return trace_id, span_id
 
 
+@asynccontextmanager
+async def backend(folder: Path) -> AsyncGenerator[dict[str, int]]:
+    """Run the collector and the store, and yield their ports."""
+    ports = {name: free_port() for name in ("otlp", "query", "query_grpc", "collector", "collector_http", "metrics")}
+    forwarding = (DEPLOY / "collector.yaml").read_text("utf-8").replace("flush_interval: 15s", "flush_interval: 200ms")
+    shipped = {"0.0.0.0:4317": "collector", "0.0.0.0:4318": "collector_http", "0.0.0.0:8889": "metrics"}
+    for address, name in (shipped | {"jaeger:4317": "otlp"}).items():
+        forwarding = forwarding.replace(address, f"127.0.0.1:{ports[name]}")
+    async with jaeger(folder, "store", STORE.format(**ports)), jaeger(folder, "collector", forwarding):
+        yield ports
+
+
+def exporting(ports: dict[str, int], **more: object) -> dict[str, object]:
+    return {"otlp_endpoint": f"http://127.0.0.1:{ports['collector']}", "metrics_interval_s": 0.2, **more}
+
+
 async def test_jaeger_stores_the_spans_sent_to_participants(tmp_path: Path) -> None:
-    ports = {name: free_port() for name in ("otlp", "query", "query_grpc")}
-    taking, page = free_port(), free_port()
-    forwarding = (DEPLOY / "collector.yaml").read_text("utf-8")
-    for there, here in (("0.0.0.0:4317", taking), ("0.0.0.0:4318", free_port()), ("0.0.0.0:8889", page)):
-        forwarding = forwarding.replace(there, f"127.0.0.1:{here}")
-    forwarding = forwarding.replace("jaeger:4317", f"127.0.0.1:{ports['otlp']}")
-    exporting: dict[str, object] = {"otlp_endpoint": f"http://127.0.0.1:{taking}", "metrics_interval_s": 0.2}
+    own_port = free_port()
     async with (
-        jaeger(tmp_path, "store", STORE.format(**ports)),
-        jaeger(tmp_path, "collector", forwarding),
-        in_process_coordinator(tmp_path, **exporting) as coordinator,
+        backend(tmp_path) as ports,
+        in_process_coordinator(tmp_path, **exporting(ports, prometheus_port=own_port)) as coordinator,
         raw_steps({"b": [NO]}) as participant,
     ):
         await coordinator.announce("steps", participant.address)
@@ -131,10 +111,63 @@ async def test_jaeger_stores_the_spans_sent_to_participants(tmp_path: Path) -> N
         sides = {(tag(span, "amends.step"), tag(span, "amends.direction")) for span in below}
         assert sides == {("a", "action"), ("b", "action"), ("a", "compensation")}
         assert tag(root, "amends.saga.state") == "COMPENSATED"
-        while "amends_saga_ended_total" not in (exported := {name for name, _ in await scrape(page)}):
-            await pause()
-    wanted = {name for rule in alerts(ALERTS.read_text("utf-8")) for name in query_terms(rule.expression).series}
-    assert wanted - exported == {"amends_api_errors_total", "amends_saga_unproven_total"}, "neither has happened"
+
+        # The alerts must work on the collector's page as they do on the coordinator's own.
+        used = {name for rule in alerts(ALERTS.read_text("utf-8")) for name in query_terms(rule.expression).series}
+        wanted = {name for name, _ in await scrape(own_port) if name in used and name.startswith("amends_")}
+        assert "amends_saga_ended_total" in wanted
+        async with asyncio.timeout(60):
+            while wanted - {name for name, _ in await scrape(ports["metrics"])}:
+                await pause()
+
+
+def outcomes(page: Samples, series: str, definition: str, outcome: str) -> Counter[tuple[str, str]]:
+    counts = Counter[tuple[str, str]]()
+    for (name, pairs), value in page.items():
+        if name == series:
+            counts[dict(pairs)[definition], dict(pairs)[outcome].lower()] += int(value)
+    return counts
+
+
+async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) -> None:
+    """Commits, a rollback, a failed repair, a clean restart and a successful repair."""
+
+    async def repair(letter: str) -> None:
+        request = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=f"stuck/a/{letter}", reason="fixed")
+        await operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel).RetryDeadLetter(request)
+        await run(coordinator, "stuck")
+
+    expected = {"committed": 2, "compensated": 2, "compensation_failed": 2}
+    async with backend(tmp_path) as ports, raw_steps() as participant:
+        async with in_process_coordinator(tmp_path, **exporting(ports, node_name="first")) as coordinator:
+            await coordinator.announce("steps", participant.address)
+            await run(coordinator, "committed")
+            participant.plan["b/action"] = [NO]
+            await run(coordinator, "compensated")
+            participant.plan["a/compensation"] = [NO]
+            await run(coordinator, "stuck")
+            await repair("compensation/1")
+        async with in_process_coordinator(tmp_path, **exporting(ports, node_name="second")) as coordinator:
+            await coordinator.announce("steps", participant.address)
+            participant.plan = {"a/compensation": [Reply()]}
+            await repair("compensation/2")
+            await run(coordinator, "last")  # a repeated span would be counted before this one
+        counted = spanned = Counter[tuple[str, str]]()
+        async with asyncio.timeout(60):
+            while any(
+                min(counted[DEFINITION, name], spanned[DEFINITION, name]) < count for name, count in expected.items()
+            ):
+                await pause()
+                page = await scrape(ports["metrics"])
+                counted = outcomes(page, "amends_saga_ended_total", "definition", "outcome")
+                spanned = outcomes(page, "amends_spans_calls_total", "amends_saga_definition", "amends_saga_state")
+        assert spanned == counted == Counter({(DEFINITION, name): count for name, count in expected.items()})
+        stored = [await trace_at(ports["query"], each, span_count=0) for each, _ in map(ids_sent, participant.seen)]
+        assert all(len({span["spanID"] for span in spans}) == len(spans) for spans in stored)
+    if shutil.which("promtool"):
+        for query in blocks(DOCS / "guides" / "tracing.md", "promql"):
+            report = await evaluate(tmp_path, as_series(page, "0+{:f}x40"), [f"{query} > 0"])
+            assert f'amends_saga_definition="{DEFINITION}"' in report, query
 
 
 def tag(span: dict[str, Any], key: str) -> Any:

@@ -188,7 +188,7 @@ async def test_restart_exports_no_span_again(url):
             async with amends.embedded(
                 url, services=SERVICES, settings={"otlp_endpoint": f"http://{sink.address}"}
             ) as client:
-                async with client.saga("empty", saga_id=saga_id):
+                async with client.open(saga_id):
                     pass
                 await sink.trace(saga_id, span_count=1)
     assert [span["amends.saga.id"] for span in sink.spans] == ["first", "second"]
