@@ -61,7 +61,9 @@ async def leave_running(requests: Iterable[ExportTraceServiceRequest]) -> tuple[
     process = _start(STORE.format(**ports))
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{ports['otlp']}") as channel:
-            export = channel.unary_unary(EXPORT, request_serializer=ExportTraceServiceRequest.SerializeToString)
+            export = channel.unary_unary(
+                EXPORT, ExportTraceServiceRequest.SerializeToString, response_deserializer=bytes
+            )
             for request in requests:
                 await export(request, wait_for_ready=True, timeout=START_TIMEOUT_S)
     except grpc.RpcError as error:
