@@ -10,6 +10,7 @@ import argparse
 import ast
 import inspect
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
@@ -20,6 +21,8 @@ from types import ModuleType
 from typing import TypeVar
 from unittest.mock import Mock
 
+import limit_rows
+import sdk_index
 from google.protobuf.empty_pb2 import Empty
 from opentelemetry.metrics import Meter
 from sqlalchemy import Table
@@ -149,6 +152,18 @@ def settings() -> str:
     return table(("Variable", "Default", "Meaning"), rows)
 
 
+def commands() -> str:
+    """Return Typer's Markdown for every command, without the parts that only repeat themselves."""
+    typer = [sys.executable, "-X", "utf8", "-m", "typer", "amends.cli.app", "utils", "docs", "--name", "amends"]
+    text = subprocess.check_output(typer, encoding="utf-8")
+    text = re.sub(r"\* `--help`.*\n|\*\*Commands\*\*:\n\n(\*.*\n)+", "", text)
+    text = re.sub(r"\*\*Usage\*\*:\n\n```console\n\$ (.*)\n```", r"Usage: `\1`", text)
+    text = re.sub(r"\*\*(Options|Arguments)\*\*:\n\n", "", text)
+    text = re.sub(r"\n{3,}", "\n\n", text).replace("\n\n* `-", "\n* `-")
+    text = re.sub(r"^(Usage: .*)\n\*", r"\1\n\n*", text, flags=re.MULTILINE)
+    return f"#{text.strip()}\n"  # The page has its own title.
+
+
 def metrics() -> str:
     """List the instruments that the coordinator creates."""
     meter = Mock(spec=Meter)
@@ -214,6 +229,9 @@ GENERATORS: Mapping[str, Callable[[], str]] = {
     "reasons": reasons,
     "settings": settings,
     "relay-options": relay_options,
+    "limits": lambda: table(("What", "Limit", "Beyond it"), limit_rows.ROWS),
+    "sdk-index": lambda: table(("Name", "Purpose"), sdk_index.rows()),
+    "commands": commands,
     "call-headers": lambda: header_table("Header", "# From the coordinator to a participant"),
     "trailers": lambda: header_table("Trailer", "# Trailers"),
     "client-headers": lambda: header_table("Header", "# From a client to the coordinator"),

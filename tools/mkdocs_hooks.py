@@ -1,23 +1,16 @@
-"""MkDocs hook that generates the CLI reference from the commands' help texts."""
+"""MkDocs hook that points the SDK's index at the descriptions below it, because the site has no source files."""
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from pathlib import Path
+import re
 
-CHECKOUT = Path(__file__).resolve().parent.parent
-MARKER = "<!-- cli reference -->"
+SOURCE_LINK = re.compile(r"^\| \[`([\w.]+)`\]\(\.\./\.\./(?:sdk|coordinator)/[\w/]+\.py\)", re.MULTILINE)
+HIDDEN_BY_MODULES = {"barrier.transaction", "barrier.effect", "barrier.lookup"}
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Replace the marker with Typer's Markdown for every command."""
-    if MARKER not in markdown:
-        return markdown
-    reference = subprocess.check_output(
-        [sys.executable, "-m", "typer", "amends.cli.app", "utils", "docs", "--name", "amends"],
-        env={**os.environ, "PYTHONPATH": str(CHECKOUT / "sdk"), "PYTHONUTF8": "1"},
-        encoding="utf-8",
-    )
-    return markdown.replace(MARKER, f"#{reference}")  # Demote Typer's title: the page has its own.
+    return SOURCE_LINK.sub(lambda found: f"| [`{found[1]}`][amends.{_path(found[1])}]", markdown)
+
+
+def _path(name: str) -> str:
+    return f"{name}.{name.rpartition('.')[2]}" if name in HIDDEN_BY_MODULES else name

@@ -71,7 +71,7 @@ __all__ = [
 T = TypeVar("T")
 
 Answer = AttemptResult
-"""The name under which `amends.testing` exports it."""
+"""The result of one attempt. `amends.testing` exports `AttemptResult` under this name."""
 
 LEASE_US = 100 * 366 * 86_400 * 1_000_000
 """The participant lease is a century long, because in-process participants never renew it."""

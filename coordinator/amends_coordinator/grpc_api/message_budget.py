@@ -41,7 +41,7 @@ SMALL_BYTES = SMALL_REQUEST_BYTES
 """A smaller message never waits."""
 
 LONGEST_SEND_S = 5.0
-"""A client that stops reading delays the others for this long."""
+"""A client that stops reading delays the others for this long. Its response stays in memory until the call ends."""
 
 LONGEST_STORE_S = 5.0
 """A request that is not stored yet delays the others for this long. A shorter time would flood a slow ledger."""

@@ -14,8 +14,8 @@ _TRACEPARENT = re.compile(r"(?!ff)([0-9a-f]{2})(-(?!0{32})[0-9a-f]{32}-(?!0{16})
 _TRACESTATE = re.compile(r"[a-z0-9][a-z0-9_\-*/@]{0,255}=[\x20-\x7e]*")
 _BAGGAGE = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+ *=[\x20-\x7e]*")
 _TRACESTATE_MEMBERS = 32
-_TRACESTATE_BYTES = 512
-_BAGGAGE_BYTES = 4_096  # half of gRPC's default metadata limit, so that participants accept the call
+TRACESTATE_LIMIT_BYTES = 512
+BAGGAGE_LIMIT_BYTES = 4_096  # half of gRPC's default metadata limit, so that participants accept the call
 
 
 class TraceContext(NamedTuple):
@@ -41,13 +41,13 @@ def trace_context(metadata: Iterable[tuple[str, str | bytes]] | None) -> TraceCo
             members.setdefault(key, []).extend(filter(None, (part.strip(" \t") for part in value.split(","))))
     if not members:
         return NO_TRACE
-    baggage = _join(filter(_BAGGAGE.fullmatch, members.get("baggage", ())), _BAGGAGE_BYTES)
+    baggage = _join(filter(_BAGGAGE.fullmatch, members.get("baggage", ())), BAGGAGE_LIMIT_BYTES)
     parent = _TRACEPARENT.fullmatch(",".join(members.get("traceparent", ())))
     if parent is None or (parent[1] == "00" and parent[3]):  # only later versions may add fields
         return TraceContext(baggage=baggage)
     states = members.get("tracestate", [])
     valid = len(states) <= _TRACESTATE_MEMBERS and all(map(_TRACESTATE.fullmatch, states))
-    return TraceContext(f"00{parent[2]}", _join(states, _TRACESTATE_BYTES) if valid else "", baggage)
+    return TraceContext(f"00{parent[2]}", _join(states, TRACESTATE_LIMIT_BYTES) if valid else "", baggage)
 
 
 def _join(members: Iterable[str], limit_bytes: int) -> str:

@@ -17,7 +17,6 @@ from tests.support.cli.sagas import at, stuck_saga
 from tests.support.core.sagas import pivot, saga_of, step
 from tests.support.core.stories import play
 from tests.support.docs.pages import CHECKOUT, DOCS, README, blocks, matches, named_files
-from tools import draw_tables
 
 PAGES = sorted([*CHECKOUT.glob("*.md"), *DOCS.rglob("*.md"), *(CHECKOUT / "participants").rglob("README.md")])
 SOURCE_FOLDERS = ("benchmarks", "coordinator", "deploy", "participants", "proto", "sdk", "tests", "tools")
@@ -29,9 +28,8 @@ def read(name):
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(CHECKOUT)))
 def test_page_is_up_to_date(page):
-    """Generated sections are current, and links, paths and make targets exist."""
+    """Links, paths and make targets exist. `make check` compares the generated sections with the code."""
     text = page.read_text("utf-8")
-    assert draw_tables.regenerate(text) == text, "run tools/draw_tables.py"
     paths = [page.parent / link for link in re.findall(r"\]\(([^)#:]+)[#)]", text)]
     paths += [CHECKOUT / path for path in re.findall(rf"`((?:{'|'.join(SOURCE_FOLDERS)})/[\w./]*)`", text)]
     paths += [
@@ -55,13 +53,6 @@ def test_source_cites_existing_pages():
         if not (CHECKOUT / path).exists()
     }
     assert not stale
-
-
-def test_regenerate_replaces_only_marked_sections():
-    text = draw_tables.regenerate("<!-- generated: methods -->\nout of date\n<!-- end -->\nkept\n")
-    assert "out of date" not in text
-    assert "| `StartSaga` |" in text
-    assert text.endswith("<!-- end -->\nkept\n")
 
 
 @pytest.mark.parametrize(

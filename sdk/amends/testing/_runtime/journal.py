@@ -138,6 +138,7 @@ JournalEvent: TypeAlias = (
     | ParticipantRestarted
     | Noted
 )
+"""Any event in the journal of a rehearsal."""
 
 
 SagaEvent = Called | Delivered | Replied | ResultReceived | Died | Written
@@ -198,6 +199,7 @@ def _format_answer(answer: Answer | None, default: str) -> str:
     return " ".join(word for word in words if word)
 
 
-# Released names.
 Happening: TypeAlias = JournalEvent
+"""Another name for `JournalEvent`."""
 Heard = ResultReceived
+"""Another name for `ResultReceived`."""

@@ -432,7 +432,7 @@ class OperatorRequiredError(AmendsError):
 
 
 StandsStillError = OperatorRequiredError
-"""The released name."""
+"""Another name for `OperatorRequiredError`."""
 
 
 def is_settled(store: MemoryStore, saga_id: str) -> bool:

@@ -1,0 +1,135 @@
+"""The rows of the table in docs/reference/limits.md, with their numbers from the code."""
+
+from __future__ import annotations
+
+from amends._operator import bulk
+from amends._shared import batching, metadata, waits
+from amends._shared.payloads import json as payload_json
+from amends._storage.outbox import rows as outbox_rows
+from amends_coordinator.core import text
+from amends_coordinator.core.model import client, plan, saga
+from amends_coordinator.definitions.bindings import targets
+from amends_coordinator.definitions.protobuf import fields
+from amends_coordinator.definitions.validation import counts, durations, flow, step_order
+from amends_coordinator.engine.memory import size_limits
+from amends_coordinator.grpc_api import (
+    errors,
+    response_size,
+    server,
+    trace_context,
+    validation,
+)
+from amends_coordinator.grpc_api.servicers import operator_service, static_requests, statistics
+from amends_coordinator.settings import Settings
+
+
+def size(size_bytes: int) -> str:
+    return f"{size_bytes / (1 << 20):g} MiB" if size_bytes >= 1 << 20 else f"{size_bytes / (1 << 10):g} KiB"
+
+
+defaults = Settings.model_construct()
+payload_bytes = defaults.payload_limit_bytes
+longest_id = max(length for length in range(1_000) if metadata.SAGA_ID.fullmatch("a" * length))
+
+ROWS = (
+    ("**Payloads**", "", ""),
+    (
+        "An input, a signal or a participant's descriptors",
+        f"{size(payload_bytes)}, or `AMENDS_PAYLOAD_LIMIT_BYTES`",
+        "",
+    ),
+    (
+        "The request of an action that can be rejected",
+        f"{size(payload_bytes)}, or the same setting",
+        "The step fails with `BINDING_FAILED`",
+    ),
+    (
+        "The request of a call that must succeed",
+        f"{size(size_limits.MUST_SUCCEED_LIMIT_BYTES)}, or four times that setting",
+        "A dead letter opens",
+    ),
+    ("A response of a participant", f"{size(payload_bytes)}, or the same setting", "The call's outcome is unknown"),
+    (
+        "All payloads of a saga",
+        f"{size(defaults.effective_saga_limit_bytes)}, or `AMENDS_SAGA_LIMIT_BYTES`",
+        "See [saga size](#saga-size)",
+    ),
+    ("Levels of a JSON value in a Python payload", f"{payload_json.MAX_DEPTH:,}", "The SDK refuses the value"),
+    ("**Definitions**", "", ""),
+    ("Steps", f"{step_order.MAX_STEPS:,}", ""),
+    (
+        "Size without descriptors",
+        f"{response_size.DEFINITION_LIMIT_BYTES:,} bytes",
+        "The descriptors of child sagas count",
+    ),
+    ("Timeout of a saga, a sleep or a wait for a signal", f"{waits.LONGEST_SAGA_US // durations.DAY_US:,} days", ""),
+    (
+        "Generations of child sagas, and descendants",
+        f"{plan.MAX_DEPTH:,} and {plan.MAX_DESCENDANTS:,}",
+        "A fan-out fails with `TOO_MANY_CHILDREN`",
+    ),
+    ("Entries in all lists, including those of descriptors", f"{counts.MAX_ENTRIES:,}", ""),
+    ("Items of a fan-out", f"{plan.MAX_ITEMS:,}", "A list in a response fails the step with `TOO_MANY_ITEMS`"),
+    ("Concurrency of a fan-out", f"{flow.MAX_CONCURRENCY:,}, or {plan.MAX_ITEMS:,} with child sagas", ""),
+    ("Characters in a fan-out's name", f"{flow.LONGEST_FAN_OUT_NAME:,}", ""),
+    ("Names in a binding's path", f"{fields.LONGEST_PATH:,}", ""),
+    ("List index in a binding", f"{targets.MAX_INDEX:,}", ""),
+    ("`maximum_attempts` of a call", f"{durations.MAX_ATTEMPTS:,}", ""),
+    ("**Sagas**", "", ""),
+    (
+        "Steps of a client-driven saga",
+        f"{client.MAX_STEPS:,}, plus {step_order.MAX_STEPS:,} in its commit",
+        "`TOO_MANY_STEPS`; the saga stays open",
+    ),
+    ("Characters in a saga id", f"{longest_id:,}", ""),
+    ("Labels", f"{metadata.LABEL_COUNT_LIMIT:,}, with values of {metadata.LABEL_VALUE_LIMIT:,} characters", ""),
+    ("Metadata", f"{metadata.METADATA_COUNT_LIMIT:,} headers, {size(metadata.METADATA_LIMIT_BYTES)} in all", ""),
+    (
+        "`baggage` and `tracestate`",
+        f"{size(trace_context.BAGGAGE_LIMIT_BYTES)} and {trace_context.TRACESTATE_LIMIT_BYTES:,} bytes",
+        "Members are dropped",
+    ),
+    (
+        "Attempts kept of a call",
+        f"The first {saga.FIRST_ATTEMPTS_KEPT:,} and the last {saga.LAST_ATTEMPTS_KEPT:,}",
+        "The others are counted by status code",
+    ),
+    (
+        "A stored error message, and its metadata",
+        f"{size(text.TEXT_LIMIT_BYTES)} each",
+        "The message is cut and entries are dropped",
+    ),
+    ("**API**", "", ""),
+    ("A request", f"{size(server.MESSAGE_LIMIT_BYTES)}, or four times the payload limit", "`RESOURCE_EXHAUSTED`"),
+    (
+        "A response",
+        f"{size(response_size.DEFAULT_LIMIT_BYTES)}, or what the client states",
+        "[Payloads are omitted](api.md#large-messages)",
+    ),
+    (
+        "An error's message, and its whole status",
+        f"{errors.MESSAGE_LIMIT_BYTES:,} bytes and {errors.STATUS_LIMIT_BYTES:,} bytes",
+        "The message and the violations are cut",
+    ),
+    ("Items in a page of any list, including the audit log", f"{validation.PAGE_SIZE_LIMIT:,}", ""),
+    ("Wait of one request", f"{validation.WAIT_DEFAULT_S:g} s", ""),
+    ("Open watches on a node", f"{defaults.max_watchers:,}, or `AMENDS_MAX_WATCHERS`", "`TOO_MANY_WATCHERS`"),
+    ("Requests in one frame of an SDK stream", f"{batching.FRAME_COUNT:,}", "The SDK sends another frame"),
+    (
+        "A command's reason, and its claimed actor",
+        f"{validation.REASON_LIMIT_BYTES:,} bytes and {validation.CLAIM_LIMIT_BYTES:,} bytes",
+        "",
+    ),
+    ("Dead letters in a bulk command", f"No limit; {bulk.CONCURRENCY:,} sagas at a time", ""),
+    ("Holds with a target", f"{operator_service.HOLD_LIMIT:,}", ""),
+    ("Buckets of `GetSagaStatistics`", f"{statistics.MAX_BUCKETS:,}", ""),
+    ("Services of a participant", f"{validation.SERVICE_COUNT_LIMIT:,}", ""),
+    ("Headers of a static participant", f"{static_requests.HEADER_COUNT_LIMIT:,}", ""),
+    ("**Outbox**", "", ""),
+    (
+        "An event's payload, and its headers",
+        f"{outbox_rows.PAYLOAD_LIMIT_BYTES:,} bytes and {outbox_rows.HEADERS_LIMIT_BYTES:,} bytes",
+        "The SDK refuses the event",
+    ),
+)
+"""What is limited, its limit, and what happens beyond it."""

@@ -1,0 +1,83 @@
+"""The index of docs/reference/sdk.md: each public name, the first sentence of its docstring and its source file.
+
+It reads the source instead of importing it, because the agent adapters take seconds to import.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from functools import cache
+from itertools import pairwise
+from pathlib import Path
+
+CHECKOUT = Path(__file__).resolve().parent.parent
+ENTRY = re.compile(r"^## (.*)|^::: (\S+)(?:\n +options:\n +members: \[(.*)\])?", re.MULTILINE)
+
+
+def rows() -> Iterator[tuple[str, str]]:
+    """Yield a row for each heading of the page, and for each name that the page renders."""
+    page = (CHECKOUT / "docs" / "reference" / "sdk.md").read_text("utf-8")
+    for heading, path, members in ENTRY.findall(page.partition("<!-- end -->")[2]):
+        module, _, name = path.rpartition(".")
+        if heading:
+            yield f"**{heading}**", ""
+        elif path.count(".") == 1 and _file(path) and name not in _exported(module):
+            yield from (_row(path, each) for each in (members.split(", ") if members else _exported(path)))
+        elif not module.endswith(f".{name}"):  # The page names such a function twice, because a module hides it.
+            yield _row(module, name)
+
+
+def _row(module: str, name: str) -> tuple[str, str]:
+    file, docstring = _definition(module, name)
+    sentence = re.split(r"(?<=\.) (?=[A-Z`])", " ".join(docstring.partition("\n\n")[0].split()))[0]
+    if not sentence:
+        raise ValueError(f"{module}.{name} needs a docstring in {file}")
+    label = f"{module}.{name}".removeprefix("amends.")
+    return f"[`{label}`](../../{file.relative_to(CHECKOUT).as_posix()})", sentence
+
+
+def _definition(module: str, name: str) -> tuple[Path, str]:
+    """Follow a module's imports to the file that defines a name, and return that file and the docstring."""
+    file, tree = _parsed(module)
+    found: list[str] = []  # An overloaded function has several definitions.
+    body = (each for node in tree.body for each in (node.body if isinstance(node, ast.If) else (node,)))
+    for node, following in pairwise((*body, None)):
+        match node, following:
+            case (ast.ClassDef() | ast.FunctionDef() | ast.AsyncFunctionDef() as defined, _) if defined.name == name:
+                found.append(ast.get_docstring(defined) or "")
+            case (
+                ast.AnnAssign(target=ast.Name(target)) | ast.Assign(targets=[ast.Name(target)]),
+                ast.Expr(value=ast.Constant(str(text))),
+            ) if target == name:
+                found.append(text)
+            case _:
+                pass
+    imports = (each for each in ast.walk(tree) if isinstance(each, ast.ImportFrom))
+    origins = [(each, alias) for each in imports for alias in each.names if (alias.asname or alias.name) == name]
+    if found or not origins:
+        return file, max(found, key=len, default="")
+    origin, alias = origins[0]
+    return _definition(origin.module or "", alias.name)
+
+
+def _exported(module: str) -> list[str]:
+    for node in _parsed(module)[1].body:
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
+            return list(ast.literal_eval(node.value))
+    return []
+
+
+def _file(module: str) -> Path | None:
+    stems = (CHECKOUT.joinpath(root, *module.split(".")) for root in ("sdk", "coordinator"))
+    return next(
+        (each for stem in stems for each in (stem / "__init__.py", stem.with_suffix(".py")) if each.exists()), None
+    )
+
+
+@cache
+def _parsed(module: str) -> tuple[Path, ast.Module]:
+    if (file := _file(module)) is None:
+        raise ValueError(f"cannot find the source of {module}")
+    return file, ast.parse(file.read_text("utf-8"))
