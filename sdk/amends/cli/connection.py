@@ -74,7 +74,7 @@ ADVICE = {
     "DEAD_LETTER_NOT_FOUND": "List dead letters with `amends deadletter list`.",
     "DEAD_LETTER_CLOSED": "Check the saga with `amends saga get`.",
     "NOTHING_TO_REPEAT": "Find out whether the call took effect, then run `amends deadletter resolve`.",
-    "RETRY_OUT_OF_ORDER": "Handle the newest step first. `amends saga get` shows the remaining steps.",
+    "RETRY_OUT_OF_ORDER": "Handle the newest compensation or the oldest action first. See `amends saga get`.",
     "KEY_EXPIRED": "Find out whether the call took effect, then run `amends deadletter resolve`, or use --force.",
     "RESPONSE_REQUIRED": "Pass the response with --response JSON.",
     "ACTION_HAPPENED": "Check the saga with `amends saga get`.",
