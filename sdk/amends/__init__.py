@@ -80,9 +80,9 @@ if TYPE_CHECKING:
     from amends._definition.conditions import Condition, is_one_of, is_set, not_, not_none
     from amends._definition.functions import FunctionStep, MethodStep, Service
     from amends._definition.methods import Call, Method, method
-    from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
+    from amends._definition.options import Codes, CompensationFailurePolicy, Guarantee, OnUnknown, Retry
     from amends._definition.payloads.value_types import OffsetDatetime
-    from amends._definition.saga import CompensationFailurePolicy, Saga
+    from amends._definition.saga import Saga
     from amends._definition.steps import ForEach, Step
     from amends._definition.templates import nested
     from amends._embedded.api import embedded, embedded_address, embedded_sync

@@ -48,9 +48,15 @@ from amends._client.transport import BUSY_LIMIT_S, LARGE_INPUT_BYTES, Timeouts, 
 from amends._connection.channel import AnyCredentials, check_target
 from amends._connection.credentials import Credentials
 from amends._definition.methods import Compensation
-from amends._definition.options import check_duration, check_identifier, check_instant, check_type
+from amends._definition.options import (
+    CompensationFailurePolicy,
+    check_duration,
+    check_identifier,
+    check_instant,
+    check_type,
+)
 from amends._definition.payloads import message_class
-from amends._definition.saga import CompensationFailurePolicy, Saga
+from amends._definition.saga import Saga
 from amends._definition.steps import Step
 from amends._shared.saga_waits import saga_wait
 from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError

@@ -40,6 +40,15 @@ class OnUnknown(Enum):
     """Open a dead letter for an operator. Independent steps continue."""
 
 
+class CompensationFailurePolicy(Enum):
+    """What happens to the remaining compensations when one becomes a dead letter."""
+
+    CONTINUE = saga_definition_pb2.COMPENSATION_FAILURE_POLICY_CONTINUE
+    """Run them, so that a failed release does not block a refund. This is the default."""
+    HALT = saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT
+    """Hold them until an operator resolves the dead letter."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retry:
     """The retry policy of a call.

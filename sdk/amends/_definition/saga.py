@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 from datetime import timedelta
-from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, TypeVar, cast, overload
 from weakref import WeakValueDictionary
 
@@ -20,7 +19,7 @@ from amends._definition.descriptors import descriptor_of
 from amends._definition.fan_out import check_concurrency, check_fan_out, fan_out_form
 from amends._definition.functions import Service
 from amends._definition.methods import Child, check_call, declarations
-from amends._definition.options import Retry, check_duration, check_identifier, check_type
+from amends._definition.options import CompensationFailurePolicy, Retry, check_duration, check_identifier, check_type
 from amends._definition.order import NewStep
 from amends._definition.payloads import codec_of, message_class
 from amends._definition.references import FailureReference, Reference, Scope, Source, message_reference, saga_reference
@@ -69,15 +68,6 @@ declared_outputs: dict[str, set[type[Message] | None]] = {}
 
 declared_sagas: WeakValueDictionary[str, Saga[Any, Any]] = WeakValueDictionary()
 """This process's latest saga of each name, for the comparison with a barrier's purge age."""
-
-
-class CompensationFailurePolicy(Enum):
-    """What happens to the remaining compensations when one becomes a dead letter."""
-
-    CONTINUE = saga_definition_pb2.COMPENSATION_FAILURE_POLICY_CONTINUE
-    """Run them, so that a failed release does not block a refund. This is the default."""
-    HALT = saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT
-    """Hold them until an operator resolves the dead letter."""
 
 
 @dataclass(frozen=True, slots=True)
