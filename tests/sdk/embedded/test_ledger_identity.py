@@ -1,6 +1,7 @@
 """An application keeps its ledger and its idempotency keys, and shares neither with another one."""
 
 import asyncio
+from contextlib import contextmanager
 from urllib.parse import quote
 
 import pytest
@@ -12,11 +13,13 @@ from amends_coordinator import bootstrap
 from amends_coordinator.read_only import serve_read_only
 from tests.sdk.embedded.shop import BOUND, QUICK, SERVICES, Order, approve, calls, mail
 from tests.sdk.embedded.test_postgresql import separate_coordinator, sql
+from tests.support.pgbouncer import pgbouncer
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
 SUPABASE_PATH = r'"\$user", public, extensions'
+SESSION_STATE = "SELECT session_user, current_user, current_setting('search_path')"
 
 cards = Service("identity.Cards")
 
@@ -103,6 +106,103 @@ async def test_search_paths_keep_copies_of_one_application_apart(hosted):
     await buy(hosted.url(path="public"))
     assert hosted.ledgers() == ["amends_ledger", "amends_ledger_billing", "extensions", "public", "tenant"]
     assert len(calls) == 5
+
+
+@pytest.fixture
+def pooled(postgres, hosted):
+    """Start a PgBouncer with one server connection, on which another client has run `leaked`."""
+
+    @contextmanager
+    def start(leaked="", *, role="shop", path="", connect_query=""):
+        with pgbouncer(postgres, hosted.url(role, path), pool_size=1, connect_query=connect_query) as url:
+            if leaked:
+                sql(url, leaked)
+            yield url
+
+    return start
+
+
+@pytest.mark.parametrize(
+    ("login_path", "schema", "role", "leaked"),
+    [
+        ("DEFAULT", "amends_ledger", "shop", "SET search_path TO public"),
+        ("DEFAULT", "amends_ledger", "shop", "SELECT set_config('search_path', '', false)"),
+        ("tenant", "tenant", "shop", "SET search_path TO missing"),
+        ('"$user"', "shop", "shop", "SET ROLE other"),
+        ('"$user"', "postgres", "postgres", "SET SESSION AUTHORIZATION other"),
+    ],
+)
+async def test_set_of_another_client_does_not_hide_the_ledger(hosted, pooled, login_path, schema, role, leaked):
+    hosted.run(f"ALTER DATABASE {{database}} SET search_path TO {login_path}; GRANT other TO shop")
+    if schema == role:
+        hosted.run(f"CREATE SCHEMA AUTHORIZATION {role}")
+    await buy(hosted.url(role))
+    hosted.run(f"GRANT ALL ON SCHEMA {schema} TO other; GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO other")
+    with pooled(leaked, role=role) as url:
+        state = sql(url, SESSION_STATE)
+        await asyncio.to_thread(bootstrap.migrate, url)
+        await buy(url)
+        assert sql(url, SESSION_STATE) == state
+    assert (calls, hosted.ledgers()) == (["default"], [schema])
+
+
+async def test_coordinator_and_reader_find_an_older_ledger_after_a_set(hosted, pooled, sockets):
+    await buy(hosted.url())
+    hosted.run("UPDATE amends_ledger.node SET login = NULL, application = 'null'")
+    reader = f"unix:{sockets}/reader"
+    with pooled("SET search_path TO public") as url:
+        async with serve_read_only(bootstrap.Settings.load(ledger_url=url), reader), SagaClient(reader) as client:
+            assert (await client.get("order-1")).saga_id == "order-1"
+        async with separate_coordinator(url) as address, SagaClient(address) as client:
+            assert (await client.get("order-1")).saga_id == "order-1"
+    assert hosted.ledgers() == ["amends_ledger"]
+
+
+async def test_set_that_may_select_another_ledger_is_refused(hosted, pooled):
+    await buy(hosted.url())
+    with pooled("SET search_path TO tenant") as url:
+        with pytest.raises(EmbeddedError, match=r"search_path tenant.* in amends_ledger is meant.*SET LOCAL"):
+            await buy(url)
+        with pytest.raises(bootstrap.LedgerError, match="in amends_ledger is meant"):
+            await asyncio.to_thread(bootstrap.migrate, url)
+        assert hosted.ledgers() == ["amends_ledger"]
+        await buy(hosted.url(path="tenant"), "order-2")
+        with pytest.raises(EmbeddedError, match="in amends_ledger or tenant is meant"):
+            await buy(url)
+        await buy(url, ledger_schema="amends_ledger")
+    assert len(calls) == 2
+
+
+@pytest.mark.parametrize(("path", "schema"), [("public", "amends_ledger"), ("tenant", "tenant")])
+async def test_ledger_created_after_a_set_is_found_without_it(hosted, pooled, path, schema):
+    with pooled(f"SET search_path TO {path}") as url:
+        await buy(url)
+        await buy(url)
+    await buy(hosted.url())
+    assert (calls, hosted.ledgers()) == (["default"], [schema])
+
+
+async def test_connect_query_keeps_its_ledger_beside_others(hosted, pooled):
+    await buy(hosted.url(path="tenant"))  # records the login that older releases record for a `connect_query`
+    await buy(hosted.url(path="extensions"), "order-2")
+    async with amends.embedded(hosted.url(), services=[mail], name="mail", settings=QUICK):
+        pass
+    with pooled(connect_query="SET search_path TO tenant") as url:
+        await buy(url)
+        await buy(url)
+        sql(url, "SET search_path TO public")
+        with pytest.raises(EmbeddedError, match="in extensions or tenant is meant"):
+            await buy(url)
+    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "extensions", "tenant"])
+
+
+async def test_path_that_a_pooler_takes_from_the_url_keeps_copies_apart(hosted, pooled):
+    """The `connect_query` stands in for `track_extra_parameters`, which needs a newer PgBouncer and PostgreSQL."""
+    await buy(hosted.url())
+    with pooled(path="tenant,public", connect_query="SET search_path TO tenant, public") as url:
+        await buy(url)
+        await buy(url)
+    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "tenant"])
 
 
 @pytest.mark.parametrize("migrates_first", [False, True])

@@ -4,6 +4,10 @@ A second, empty ledger would run a repeated start again, so a changed `search_pa
 applications also use `search_path` to stay apart, even when they run the same code. The *login* tells the two cases
 apart: the role, and the path that the connection itself sets. Equal logins always get the same path from the server,
 so they cannot have been kept apart by it. Each node records its login in the ledger.
+
+Behind a pooler, a `SET` may have changed the session's path or role. Another client may have left it behind, or the
+pooler may run it on purpose, as PgBouncer's `connect_query` does. PostgreSQL cannot tell which. The lookup then runs
+with and without the `SET`, and refuses if the wrong guess would create a second ledger or join another one.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from amends_coordinator.ports.ledger.cluster import EMBEDDED_NAME, Application
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from psycopg import ConnectionInfo
     from sqlalchemy import Connection, Row
 
 OWN_SCHEMA = "amends_ledger"
@@ -72,28 +77,101 @@ class _History(NamedTuple):
 
     logins: set[str]
     applications: set[Application]
+    is_unused: bool
+
+    def is_related(self, application: Application | None) -> bool:
+        """Return False for a new name with all new services, which may be a new version or another application."""
+        return not (application and self.applications) or any(
+            each.name == application.name or each.services & application.services for each in self.applications
+        )
 
 
-def find_schema(connection: Connection, session: Session, application: Application | None) -> str:
-    """Return the schema of the ledger, or else the schema for a new one. Empty: the search path has none.
+class _View:
+    """The ledgers as one role and search path see them. Create it while those settings are in effect."""
+
+    def __init__(self, connection: Connection, session: Session, *, needs_histories: bool) -> None:
+        self.session, ledgers = session, connection.execute(_LEDGERS).all()
+        self.schemas: list[str] = [ledger.schema for ledger in ledgers]
+        self.readable: list[str] = [ledger.schema for ledger in ledgers if ledger.is_readable]
+        self.on_path = self.schemas[:1] if ledgers and ledgers[0].is_on_path else []
+        if not self.on_path and session.path == _DEFAULT_PATH and OWN_SCHEMA in self.schemas:
+            self.on_path = [OWN_SCHEMA]
+        read = ledgers if needs_histories or not self.on_path else ()
+        self.histories: dict[str, _History] = {ledger.schema: _history(connection, ledger) for ledger in read}
+        self.matches = self.on_path or [name for name, each in self.histories.items() if session.login in each.logins]
+
+    def may_have_used(self, schema: str) -> bool:
+        """Older releases, and nodes that were given the schema, record no login."""
+        logins = self.histories[schema].logins
+        return schema in self.readable and (self.session.login in logins or not any(logins))
+
+
+def find_schema(connection: Connection, client: ConnectionInfo, application: Application | None) -> tuple[str, str]:
+    """Return the schema of the ledger or else of a new one, and the login to record. No schema: the path has none.
 
     Raises:
         LedgerSchemaError: It is unclear which ledger is meant.
     """
-    ledgers = connection.execute(_LEDGERS).all()
-    schemas = [ledger.schema for ledger in ledgers]
-    if ledgers and ledgers[0].is_on_path:
-        return str(schemas[0])
-    if session.path == _DEFAULT_PATH and OWN_SCHEMA in schemas:
-        return OWN_SCHEMA
-    histories = {ledger.schema: _history(connection, ledger) for ledger in ledgers}
-    if known := [schema for schema, history in histories.items() if session.login in history.logins]:
-        _require_certain(known, histories[known[0]], application)
-        return str(known[0])
-    chosen = _default_schema(session, histories.get(OWN_SCHEMA), application)
-    if schemas and chosen not in schemas:
-        _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=schemas[:10])
+    connection.exec_driver_sql("BEGIN READ ONLY; SAVEPOINT login")  # A pooler keeps a transaction on one session.
+    try:
+        session = Session.of(connection)
+        _undo_set(connection, session, client)
+        login = Session.of(connection)
+        view = _View(connection, login, needs_histories=login != session)
+        if login == session:
+            return _choose(view, application), login.login
+        connection.exec_driver_sql("ROLLBACK TO SAVEPOINT login")
+        return _choose_after_set(view, _View(connection, session, needs_histories=True), application)
+    finally:
+        if not connection.invalidated:
+            connection.exec_driver_sql("ROLLBACK")
+
+
+def _undo_set(connection: Connection, session: Session, client: ConnectionInfo) -> None:
+    """Restore the login's role and path for this transaction."""
+    # Only if needed: before PostgreSQL 17.1 and its backports, rolling this back also resets the session's role.
+    if connection.exec_driver_sql("SELECT session_user").scalar_one() != client.user:
+        connection.exec_driver_sql("SET LOCAL SESSION AUTHORIZATION DEFAULT")
+    connection.exec_driver_sql("SET LOCAL role TO DEFAULT")
+    # A pooler that tracks the path applies the URL's own `options` with SET.
+    if not any(each.endswith(f"search_path={session.path.replace(' ', '')}") for each in client.options.split()):
+        connection.exec_driver_sql("SET LOCAL search_path TO DEFAULT")
+
+
+def _choose(view: _View, application: Application | None) -> str:
+    if view.on_path or (len(view.matches) == 1 and view.histories[view.matches[0]].is_related(application)):
+        return view.matches[0]
+    if view.matches:
+        raise LedgerSchemaError(
+            f"the search_path holds no ledger, and it is unclear whether the one in {' or '.join(view.matches)} is "
+            "meant: set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for another application"
+        )
+    chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), application)
+    if view.schemas and chosen not in view.schemas:
+        _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=view.schemas[:10])
     return chosen
+
+
+def _choose_after_set(login: _View, current: _View, application: Application | None) -> tuple[str, str]:
+    """Choose a schema that is right whether or not the `SET` was meant for this application."""
+    views = (current, login)
+    selects_schema = current.session.current_schema not in {None, login.session.current_schema}
+    found = {name: view for view in views for name in view.matches if view.histories[name].is_related(application)}
+    if len(found) > 1:
+        found = {name: view for name, view in found.items() if view.may_have_used(name)}
+    for name, view in found.items():
+        if len(found) == 1 and (name in current.matches or not selects_schema):
+            # A new ledger records the plain login, so that it is found again when the `SET` is gone.
+            return name, (login if view.histories[name].is_unused else view).session.login
+    related = {name for view in views for name in view.readable if view.histories[name].is_related(application)}
+    new = _default_schema((current if selects_schema else login).session, login.histories.get(OWN_SCHEMA), application)
+    if not (found or related or new in login.schemas):
+        return new, login.session.login
+    raise LedgerSchemaError(
+        f"a SET has changed this session to role {current.session.role} and search_path {current.session.path}, so it "
+        f"is unclear whether the ledger in {' or '.join(sorted({*found, *related} or {new}))} is meant: set "
+        "AMENDS_LEDGER_SCHEMA to that schema or to a new one, or make the pooler's other clients use SET LOCAL"
+    )
 
 
 def _history(connection: Connection, ledger: Row[Any]) -> _History:
@@ -106,19 +184,8 @@ def _history(connection: Connection, ledger: Row[Any]) -> _History:
     if not logins and ledger.schema == OWN_SCHEMA:
         # Older releases record no login, but created this schema only with the default path.
         logins = {Session(ledger.owner, None, _DEFAULT_PATH, sets_path=False).login}
-    return _History(logins, {each for row in rows if (each := Application.from_json(row.application or "null"))})
-
-
-def _require_certain(schemas: Sequence[str], history: _History, application: Application | None) -> None:
-    """A new name with all new services may be a new version, or another application."""
-    is_related = not (application and history.applications) or any(
-        each.name == application.name or each.services & application.services for each in history.applications
-    )
-    if len(schemas) > 1 or not is_related:
-        raise LedgerSchemaError(
-            f"the search_path holds no ledger, and it is unclear whether the one in {' or '.join(schemas)} is meant: "
-            "set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for another application"
-        )
+    applications = {each for row in rows if (each := Application.from_json(row.application or "null"))}
+    return _History(logins, applications, is_unused=ledger.is_readable and not rows)
 
 
 def _default_schema(session: Session, own: _History | None, application: Application | None) -> str:
