@@ -27,6 +27,7 @@ from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, 
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
 from amends._connection.fake_clocks import blaming_fake_clock, refuse_frozen_retry
+from amends._connection.responses import require_response
 from amends._shared import django_pools, headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
@@ -347,7 +348,7 @@ class Transport:
         assert task is not None
         cancellations, generation, sent_s = task.cancelling(), self.failover.generation, time.monotonic()
         try:
-            response = await send()
+            response = require_response(await send())
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # it would keep the gRPC call alive, which makes a fork unsafe
             if self.spare_count and self._is_node_failure(error, sent_s):

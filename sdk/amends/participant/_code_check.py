@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from amends._connection.responses import require_response
 from amends._definition.descriptors import descriptor_of, descriptor_set
 from amends._definition.saga import declared_outputs
 from amends._definition.waits import declaring_sagas
@@ -35,7 +36,7 @@ async def log_incompatibilities(registry: RegistryServiceStub, code: RegisterPar
     )
     add_declared_sagas(request)
     try:
-        response = await registry.ListIncompatibilities(request, timeout=CHECK_TIMEOUT_S)
+        response = require_response(await registry.ListIncompatibilities(request, timeout=CHECK_TIMEOUT_S))
     except (grpc.aio.AioRpcError, CredentialsError) as error:
         cause = error.code().name if isinstance(error, grpc.aio.AioRpcError) else str(error)
         if cause != "UNIMPLEMENTED":  # an older coordinator

@@ -25,6 +25,7 @@ from amends._connection.channel import AnyCredentials, Backoff, is_local, open_c
 from amends._connection.failover import FailoverChannel
 from amends._connection.green_threads import refuse_green_threads
 from amends._connection.poller import hide_spurious_wakeups
+from amends._connection.responses import require_response
 from amends._definition.payloads.declarations import payload_classes
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
@@ -300,7 +301,9 @@ class Registration:
         while True:
             self._disconnected.clear()
             try:
-                response = await self._registry.RegisterParticipant(self._request, timeout=CALL_TIMEOUT_S)
+                response = require_response(
+                    await self._registry.RegisterParticipant(self._request, timeout=CALL_TIMEOUT_S)
+                )
             except grpc.aio.AioRpcError as error:
                 self._on_error(error)
                 await self._fail_over()

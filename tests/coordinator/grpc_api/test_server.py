@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +17,14 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.grpc_api.dependencies import ApiSettings
-from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler
-from amends_coordinator.grpc_api.server import PUBLIC_SERVICES, SAGA_SERVICE, ApiServer, CannotListenError
+from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler, with_deferred_read
+from amends_coordinator.grpc_api.server import (
+    PAYLOAD_METHODS,
+    PUBLIC_SERVICES,
+    SAGA_SERVICE,
+    ApiServer,
+    CannotListenError,
+)
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.coordinator.grpc_api.conftest import start_request
 from tests.support.api.refusals import refused
@@ -28,6 +35,7 @@ if TYPE_CHECKING:
     from tests.coordinator.grpc_api.conftest import Served
 
 Code = grpc.StatusCode
+LATE_CODES = {Code.DEADLINE_EXCEEDED, Code.CANCELLED}
 METHODS = [method for service in PUBLIC_SERVICES for method in service.methods]
 
 
@@ -210,6 +218,39 @@ async def test_tracker_close_waits_for_the_last_request() -> None:
     assert not closing.done()
     tracker.leave()
     await eventually(closing.done, what="the tracker is closed")
+
+
+@pytest.mark.parametrize("method", ["GetSaga", "StartSaga"])
+@pytest.mark.parametrize("fault", ["returns None", "cancels itself", "responds late", "fails late"])
+async def test_faulty_handler_never_ends_as_ok(method: str, fault: str) -> None:
+    """gRPC would send None as an empty message with status OK."""
+
+    async def handle(request, context):
+        if fault == "returns None":
+            return None
+        if fault == "cancels itself":
+            raise asyncio.CancelledError
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        if fault == "fails late":
+            raise LedgerUnavailableError("late")
+        return b""
+
+    boundary, name = RequestBoundary(RequestTracker(), Telemetry()), f"{SAGA_SERVICE.full_name}/{method}"
+    handlers = service_handler(SAGA_SERVICE, SimpleNamespace(**{method: handle}), boundary)
+    handler = handlers.service(SimpleNamespace(method=f"/{name}"))
+    if name in PAYLOAD_METHODS:
+        handler = with_deferred_read(name, handler, boundary)
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(SAGA_SERVICE.full_name, {method: handler})])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            await channel.channel_ready()
+            timeout_s, codes = (30, {Code.INTERNAL}) if fault == "returns None" else (0.1, LATE_CODES)
+            assert await channel.unary_unary(f"/{name}")(b"", timeout=timeout_s).code() in codes
+    finally:
+        await server.stop(0)
 
 
 async def test_write_to_a_client_that_has_left_is_no_internal_error() -> None:

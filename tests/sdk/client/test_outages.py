@@ -10,7 +10,7 @@ import grpc
 import pytest
 from google.protobuf.empty_pb2 import Empty
 
-from amends import Committed, CoordinatorError, CoordinatorUnavailableError, SagaClient
+from amends import Committed, CoordinatorError, CoordinatorUnavailableError, SagaClient, SyncSagaClient
 from amends._client.transport import Timeouts, Transport
 from amends.v1.saga_pb2 import Saga
 from scenario.v1.scenario_pb2 import ScenarioInput
@@ -96,6 +96,49 @@ async def test_rst_stream_is_an_outage(code):
     ):
         with pytest.raises(CoordinatorUnavailableError, match="was interrupted"):
             await client.get("s")
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_ok_without_a_response_is_retried(coordinator, is_sync):
+    """Each method's first call takes effect, and then ends as OK without a message."""
+    dropped = []
+
+    class DropFirstResponse(grpc.aio.ServerInterceptor):
+        async def intercept_service(self, continuation, handler_call_details):
+            handler, name = await continuation(handler_call_details), handler_call_details.method.rpartition("/")[2]
+            if handler is None or name in dropped:
+                return handler
+            dropped.append(name)
+
+            async def drop(request, context):
+                await handler.unary_unary(request, context)
+
+            return grpc.unary_stream_rpc_method_handler(drop, handler.request_deserializer)
+
+    async def call(method, *args, **options):
+        return await (asyncio.to_thread(method, *args, **options) if is_sync else method(*args, **options))
+
+    async with serving(coordinator, interceptors=[DropFirstResponse()]) as address, AsyncExitStack() as stack:
+        if is_sync:
+            client = SyncSagaClient(address)
+            stack.push_async_callback(call, client.close)
+        else:
+            client = await stack.enter_async_context(SagaClient(address))
+        await call(client.start, SAGA, ScenarioInput(), saga_id="s")
+        await call(client.abort, "s")
+        assert (await call(client.get, "s")).abort_requested
+    assert dropped == ["RegisterSagaDefinition", "StartSaga", "AbortSaga", "GetSaga"]
+    assert coordinator.methods() == [name for name in dropped for _ in range(2)]
+
+
+async def test_ok_without_a_response_is_an_outage():
+    async with (
+        raw_response_server(RawResponse(trailers=((b"grpc-status", b"0"),))) as address,
+        SagaClient(address, unavailable_timeout=BRIEF) as client,
+    ):
+        with pytest.raises(CoordinatorUnavailableError, match="the response is missing") as caught:
+            await client.get("s")
+    assert caught.value.reason == "NO_ANSWER"
 
 
 async def test_run_gives_up_only_if_the_saga_cannot_have_started(coordinator):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import AsyncExitStack
 from datetime import timedelta
 
 import grpc
@@ -12,6 +13,7 @@ import pytest
 from amends import DescriptorConflictError, ParticipantServer
 from tests.support.participant.calls import SERVICE, Inventory
 from tests.support.participant.registry import Registry, serving_registry
+from tests.support.scenarios.frames import RawResponse, raw_response_server
 from tests.support.waiting import eventually
 
 CONFLICT = (
@@ -32,6 +34,17 @@ async def free_port() -> int:
     """A port that was free a moment ago."""
     async with serving_registry(Registry()) as port:
         return port
+
+
+async def test_ok_without_a_response_is_retried(caplog: pytest.LogCaptureFixture) -> None:
+    async with AsyncExitStack() as stack:
+        async with raw_response_server(RawResponse(trailers=((b"grpc-status", b"0"),))) as address:
+            port = int(address.rpartition(":")[2])
+            server = await stack.enter_async_context(inventory(port))
+            await eventually(lambda: "the response is missing; retrying" in caplog.text, what="the first attempt")
+        async with serving_registry(registry := Registry(), port=port):
+            await server.announced()
+            assert (await registry.next_registered()).name == "inventory"
 
 
 async def test_registers_services_and_deregisters_on_stop() -> None:

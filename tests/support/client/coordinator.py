@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -148,8 +148,10 @@ async def serving(
     port: int = 0,
     start_service: StartServiceServicer | None = None,
     max_streams: int | None = None,
+    interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
 ) -> AsyncGenerator[str]:
-    server = grpc.aio.server(options=[("grpc.max_concurrent_streams", max_streams)] if max_streams else [])
+    options = [("grpc.max_concurrent_streams", max_streams)] if max_streams else []
+    server = grpc.aio.server(options=options, interceptors=interceptors)
     add_SagaServiceServicer_to_server(coordinator, server)
     if start_service is not None:
         add_StartServiceServicer_to_server(start_service, server)
