@@ -7,6 +7,7 @@ would send their text with status UNKNOWN.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
+from amends._shared.stream_handlers import as_async_generator
 from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.errors import (
     INTERNAL_ERROR,
@@ -72,6 +74,15 @@ def with_deferred_read(
 
     untyped: Any = handle  # Any: the stubs only describe sync handlers
     return grpc.stream_unary_rpc_method_handler(untyped)
+
+
+def with_async_generator(handler: grpc.RpcMethodHandler[Any, Any]) -> grpc.RpcMethodHandler[Any, Any]:
+    """Serve a streaming coroutine as an async generator. The handler must take and return bytes."""
+    behaviour = handler.unary_stream or handler.stream_stream
+    if not inspect.iscoroutinefunction(behaviour):
+        return handler
+    make = grpc.stream_stream_rpc_method_handler if handler.request_streaming else grpc.unary_stream_rpc_method_handler
+    return make(as_async_generator(behaviour))
 
 
 def service_handler(service: ServiceDescriptor, servicer: object, boundary: RequestBoundary) -> grpc.GenericRpcHandler:

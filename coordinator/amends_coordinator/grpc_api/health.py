@@ -8,6 +8,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc  # type: ignore[import-untyped]  # ships no types
 
 from amends._shared.generic_handlers import generic_handlers
+from amends._shared.stream_handlers import as_async_generator
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,6 +22,12 @@ HEALTH_FILE: Any = health_pb2.DESCRIPTOR  # Any: untyped, see above
 OVERALL, READINESS, LIVENESS, LEDGER, SWEEPER = "", "readiness", "liveness", "ledger", "sweeper"
 
 
+class _HealthServicer(_health.aio.HealthServicer):  # type: ignore[misc]  # untyped, see above
+    """The library's servicer, with `Watch` as an async generator."""
+
+    Watch = as_async_generator(_health.aio.HealthServicer.Watch)
+
+
 class Health:
     """Reports health by name.
 
@@ -31,7 +38,7 @@ class Health:
     def __init__(self, servers: Iterable[grpc.aio.Server], services: Iterable[str]) -> None:
         self._ready_names = (OVERALL, READINESS, *services)
         self._reported: dict[str, bool] = {}
-        self._servicer = _health.aio.HealthServicer()
+        self._servicer: Any = _HealthServicer()
         for server in servers:
             server.add_generic_rpc_handlers(generic_handlers(_health_grpc.add_HealthServicer_to_server, self._servicer))
 

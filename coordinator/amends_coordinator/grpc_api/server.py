@@ -17,7 +17,7 @@ from amends._shared.tracing import untraced
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
 from amends_coordinator.grpc_api.access import AccessControl
 from amends_coordinator.grpc_api.errors import UnimplementedError, status_of, to_status
-from amends_coordinator.grpc_api.handlers import service_handler, with_deferred_read
+from amends_coordinator.grpc_api.handlers import service_handler, with_async_generator, with_deferred_read
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
@@ -118,6 +118,8 @@ class ApiServer(grpc.GenericRpcHandler):
         if found is None:
             return None
         handler = self._api.access.protect(method := handler_call_details.method[1:], found)
+        if handler.response_streaming:
+            return with_async_generator(handler)
         return with_deferred_read(method, handler, self._api.boundary) if method in PAYLOAD_METHODS else handler
 
     def bind(self) -> int:
@@ -176,11 +178,13 @@ def _listen(
 
 
 def _refusing(error: Exception) -> grpc.RpcMethodHandler[Any, Any]:
+    """Return a handler for any kind of RPC. It reads no request and sends only a status."""
+
     async def refuse(_: object, context: Context) -> None:
         await context.abort_with_status(to_status(status_of(error)))
 
     untyped: Any = refuse  # Any: the stubs only describe sync handlers
-    return grpc.stream_stream_rpc_method_handler(untyped)
+    return grpc.stream_unary_rpc_method_handler(untyped)
 
 
 def target(host: str, port: int) -> str:

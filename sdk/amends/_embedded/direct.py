@@ -87,9 +87,9 @@ def api_selector(api: grpc.GenericRpcHandler) -> Continuation:
 
     async def select(details: grpc.HandlerCallDetails) -> Handler | None:
         handler = api.service(details)
-        if handler is None or not handler.request_streaming:
+        if handler is None or handler.stream_unary is None:
             return handler
-        behaviour: Any = handler.stream_unary or handler.stream_stream
+        behaviour: Any = handler.stream_unary
         return grpc.unary_unary_rpc_method_handler(behaviour)
 
     return select

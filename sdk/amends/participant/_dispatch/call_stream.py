@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 
 from amends._shared.batching import CAPACITY, FRAME_BYTES, ServerStream
 from amends._shared.headers import CALL_STREAM
+from amends._shared.stream_handlers import as_async_generator
 from amends._shared.tracing import outside_trace
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
@@ -22,7 +23,7 @@ from amends.participant._dispatch.local_calls import Pairs, pairs_of
 from amends.participant._dispatch.local_dispatch import Header, UnaryContext, handler_selector, header_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from amends.participant._dispatch.error_masking import Context, Continuation, Handler
     from amends.participant._dispatch.local_calls import Serve
@@ -31,7 +32,6 @@ OPEN_CALLS = f"/{pb.DESCRIPTOR.services_by_name['CallStreamService'].full_name}/
 NOT_INHERITED = frozenset({CALL_STREAM, "traceparent", "tracestate", "baggage"})
 FIELD_OVERHEAD_BYTES = 32
 MAX_TIMEOUT_S = 86_400.0
-_NO_FRAMES: tuple[bytes, ...] = ()
 
 _Result: TypeAlias = tuple[int, bytes] | pb.CallResult
 """A plain success is an (id, response) pair, which is cheaper than a message."""
@@ -52,9 +52,10 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
         self.select = handler_selector(serve, interceptors)
         self._instance_id = instance_id
         self._stopping = asyncio.Event()
+        self._handler: Handler = grpc.stream_stream_rpc_method_handler(as_async_generator(self._open))
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Handler | None:
-        return grpc.stream_stream_rpc_method_handler(self._open) if handler_call_details.method == OPEN_CALLS else None
+        return self._handler if handler_call_details.method == OPEN_CALLS else None
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -65,8 +66,7 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
         """Ask the coordinators to close their streams once the running calls have ended."""
         self._stopping.set()
 
-    async def _open(self, _: object, context: Context) -> AsyncIterator[bytes]:
-        """Serve a stream, which writes its own frames. gRPC's instrumentation accepts only a generator here."""
+    async def _open(self, _: object, context: Context) -> None:
         if (CALL_STREAM, self._instance_id()) not in pairs_of(context.invocation_metadata()):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "the call stream is for another instance")
         try:
@@ -76,8 +76,6 @@ class CallStreamHandler(grpc.GenericRpcHandler, grpc.aio.ServerInterceptor):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid call stream frame: {error}")
         except grpc.aio.InternalError:
             wire.log.debug("a call stream was closed during a write")
-        for frame in _NO_FRAMES:
-            yield frame
 
 
 class _Stream(ServerStream[_Result]):

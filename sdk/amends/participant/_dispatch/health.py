@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 import grpc
@@ -42,14 +42,14 @@ class Health:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"no service {request.service} here")
         return _Response(status=self._status())
 
-    async def Watch(self, request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:  # noqa: N802 - named by the RPC
+    async def Watch(self, request: Any, _: object) -> AsyncIterator[object]:  # noqa: N802 - named by the RPC
         """Stream a service's status until shutdown. An unknown service is SERVICE_UNKNOWN."""
         known = request.service in self._known
         first = self._status() if known else _Response.SERVICE_UNKNOWN
-        await context.write(_Response(status=first))
+        yield _Response(status=first)
         await self._stopping.wait()
         if first == _Response.SERVING:
-            await context.write(_Response(status=_Response.NOT_SERVING))
+            yield _Response(status=_Response.NOT_SERVING)
 
     async def List(self, request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> object:  # noqa: N802 - named by the RPC
         """Return every service's status. Older grpcio-health-checking releases lack this RPC."""
