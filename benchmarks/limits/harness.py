@@ -1,8 +1,9 @@
 """Runs one case of `make bench-limits` on new coordinator processes, and measures their CPU time and memory.
 
-Other load on the machine changes the CPU time of the same work from one second to the next. A round therefore runs the
-case at a tenth of its limit both before and after the run at the limit, and compares only its own two costs. An
-operation's result is its median round. The cheapest round would favour the small size, whose short runs can avoid load.
+Other load on the machine changes the CPU time of the same work from one second to the next. After a warm-up, a round
+therefore runs the case at a tenth of its limit both before and after the run at the limit, and compares only its own
+two costs. An operation's result is its median round. The cheapest round would favour the small size, whose short runs
+can avoid load.
 """
 
 from __future__ import annotations
