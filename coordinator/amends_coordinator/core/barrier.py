@@ -10,6 +10,26 @@ A barrier knows only its rows, and the coordinator only the replies that arrived
   Nothing announces an undeclared barrier, but only a new process can add one. So the action records its instances.
 * A deployment added or removed the barrier after an unknown attempt. It then proves nothing about that attempt.
   The same holds for an attempt made while some instance lacked the declared barrier, which the attempt records.
+
+A replay is made only for a step without a lookup, in at most three attempts. Steps with `at_most_once` or an
+`idempotency_window` are not replayed.
+
+To notice a changed barrier, the engine compares the method's annotation in the definition with that of each live
+instance. While they differ, a call that follows an unknown attempt marks the saga unproven, and its seal does not
+count. If an instance lacks a declared barrier, any unknown attempt marks the saga at once. No seal counts for that step
+afterwards, even once that instance has stopped.
+
+A row is in doubt in these cases. Here a step declares a barrier if its action's annotation does, even if another call
+weakens its guarantee.
+
+* An operator resolved the action as `happened`.
+* The annotation is newer than the saga's definition, or an instance lacked the declared barrier during the action.
+* The step declares no barrier, and one of these holds:
+    * The compensation reaches another instance than the action did, although its first attempt prefers that instance.
+      Behind a load balancer, any change in the set of instances counts.
+    * A lookup found an action whose attempt was cancelled, or cut short by a coordinator crash.
+    * The action's instance is unknown, and the compensation is `by_key` or reads the action's response. The instance is
+      unknown at a static participant, behind a load balancer, and if an earlier release ran the action.
 """
 
 from __future__ import annotations

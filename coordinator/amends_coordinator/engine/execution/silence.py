@@ -2,6 +2,8 @@
 
 Thousands of failing calls would reveal nothing more than a few do. Each reply adds one saga again, so a recovering
 participant is not overrun.
+
+A timeout does not count as unanswered if the instance answered other calls meanwhile.
 """
 
 from __future__ import annotations
