@@ -4,6 +4,9 @@ Two kinds of call have a limit on how long they keep other work waiting: those o
 `CONTINUE`, the compensations and lookups of a rollback. Time in which such a call cannot be sent counts towards it,
 unless the call waits for a slot at a participant that replies to others. Calls that have not started would each take a
 budget of their own, so they share the outage that earlier ones met.
+
+In a best-effort fan-out, that happens once `concurrency` items in a row, and at least two, have spent their budgets
+without any answer. The items that have not started then fail too.
 """
 
 from __future__ import annotations

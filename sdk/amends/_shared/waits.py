@@ -2,6 +2,9 @@
 
 A step's condition tells something about every saga in which that step runs. Two rules use these *facts*: which sleeps
 can occur on one path, and which ways a wait may have ended when a later step reads it.
+
+Sleeps do not add up if they are parallel, or if their conditions exclude each other. That covers a test and its
+negation, different values of one field, different members of a oneof, and different outcomes of one wait.
 """
 
 from __future__ import annotations

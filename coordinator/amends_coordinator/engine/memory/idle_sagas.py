@@ -5,6 +5,9 @@ by its next request, or by the sweeper when it is due.
 
 A kept saga never misses a change at another node. Every write checks the saga's version, and so does an answer that
 needs no write.
+
+The saga that has been idle longest leaves early if other sagas need its memory, or if idle sagas exceed a quarter of
+`AMENDS_MAX_RUNNING_SAGAS`.
 """
 
 from __future__ import annotations
