@@ -1,1 +1,13 @@
-"""Renders the files in deploy/ and runs their commands as local processes."""
+"""Renders the files in deploy/ and runs their commands as local processes.
+
+The commands run on a real PostgreSQL, with addresses and paths replaced. A test is skipped if it lacks `helm` or
+`docker-compose`.
+
+* Dockerfile. The copied files build the wheel, and the entry points start. Not run: `docker build` and the non-root
+  user.
+* Compose. After `docker-compose config`, the migration, both nodes and the shop complete two orders. Not run:
+  third-party images, container networking and the telemetry services.
+* Helm. After `helm lint` and `helm template`, the job and one node run a saga with mutual TLS, tokens and encryption,
+  and the probes' checks pass. Not run: the API server's validation, hooks, security contexts, and enforcement of the
+  policy and the budget.
+"""
