@@ -11,8 +11,7 @@ A barrier knows only its rows, and the coordinator only the replies that arrived
 * A deployment added or removed the barrier after an unknown attempt. It then proves nothing about that attempt.
   The same holds for an attempt made while some instance lacked the declared barrier, which the attempt records.
 
-A replay is made only for a step without a lookup, in at most three attempts. Steps with `at_most_once` or an
-`idempotency_window` are not replayed.
+A replay is made only for a step without a lookup, in at most `MAX_REPLAYS` attempts.
 
 To notice a changed barrier, the engine compares the method's annotation in the definition with that of each live
 instance. While they differ, a call that follows an unknown attempt marks the saga unproven, and its seal does not
