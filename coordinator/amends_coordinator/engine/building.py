@@ -7,8 +7,8 @@ the sender of an invalid payload gets the error.
 A definition may name that service in `built_by`. Otherwise its function services are asked in turn. That changes
 neither its version nor its grants, and a running saga can use a class that a service has only gained since.
 
-Those are the services of the saga and its descendants, and for a child's input also those of its parent. A step whose
-participant the input selects is skipped. The method is `BuildPayload_Any`, with a timeout of 5 s.
+The services asked are those of the saga and its descendants, and for a child's input also those of its parent. A step
+whose participant the input selects is skipped. The method is `BuildPayload_Any`, with a timeout of 5 s.
 """
 
 from __future__ import annotations
