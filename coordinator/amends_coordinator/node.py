@@ -287,6 +287,7 @@ def _engine_settings(settings: Settings) -> EngineSettings:
         saga_limit_bytes=settings.effective_saga_limit_bytes,
         abort_grace_s=settings.abort_grace_s,
         retention_s=settings.retention_s,
+        delete_after_s=settings.delete_after_s,
         trace_ratio=config.ratio if config.traces_enabled and "tracecontext" in config.propagators else None,
         trace_parent_based=config.parent_based,
     )

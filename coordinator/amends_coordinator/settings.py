@@ -202,6 +202,11 @@ class Settings(BaseSettings):
     retention_s: float = Field(default=30 * 86_400.0, ge=0, le=100 * 366 * 86_400.0, allow_inf_nan=False)
     """Seconds after which an ended saga's payloads, labels and calls are purged; its row stays. 0 disables purging."""
 
+    delete_after_s: float = Field(default=0.0, ge=0, le=100 * 366 * 86_400.0, allow_inf_nan=False)
+    """Seconds from a saga's end until it is deleted, with its dead letters and audit entries. Its id can then run
+    again, so this must exceed the barriers' purge age as well as `retention_s`. 0 disables deleting.
+    """
+
     otlp_endpoint: str = Field(default="", max_length=2_048, pattern=r"^(https?://[^\s]+)?$", repr=False)
     """The OTLP endpoint for traces and metrics, such as `http://host:4317`; `https` uses TLS. Overrides the
     `OTEL_EXPORTER_OTLP_*` endpoints.
@@ -296,6 +301,11 @@ class Settings(BaseSettings):
             faults.append(
                 f"AMENDS_HEARTBEAT_INTERVAL_S is {self.heartbeat_interval_s:g}: it must be at most a third of "
                 f"AMENDS_LEASE_TTL_S ({self.lease_ttl_s:g}), so that one lost heartbeat costs nothing."
+            )
+        if self.delete_after_s and not 0 < self.retention_s < self.delete_after_s:
+            faults.append(
+                f"AMENDS_DELETE_AFTER_S is {self.delete_after_s:.10g}: only purged sagas are deleted, so "
+                f"AMENDS_RETENTION_S ({self.retention_s:.10g}) must be shorter and not 0."
             )
         if self.host.count(":") == 1 or "]:" in self.host:
             faults.append(f"AMENDS_HOST is {self.host!r}: it must not include a port; use --port or AMENDS_PORT.")

@@ -66,6 +66,14 @@ def test_conflicting_settings_are_reported_together() -> None:
     assert [sentence.split()[0] for sentence in found] == ["AMENDS_HEARTBEAT_INTERVAL_S", "AMENDS_HOST"]
 
 
+def test_only_purged_sagas_can_be_deleted() -> None:
+    assert Settings.load().delete_after_s == 0
+    assert Settings.load(delete_after_s="90d").delete_after_s == 90 * 86_400
+    for retention_s in (0, "90d", "91d"):
+        (fault,) = faults(delete_after_s="90d", retention_s=retention_s)
+        assert fault.startswith("AMENDS_DELETE_AFTER_S is 7776000: only purged sagas are deleted")
+
+
 def test_prometheus_port_must_differ_from_the_api_port() -> None:
     assert faults(port=9_464, prometheus_port=9_464)[0].startswith("AMENDS_PROMETHEUS_PORT is 9464")
 

@@ -6,7 +6,7 @@ import json
 import secrets
 from typing import TYPE_CHECKING, NamedTuple
 
-from cachetools import LRUCache
+from cachetools import TTLCache
 
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.ports.ledger import AuditEntry
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger
 
 REMEMBERED_SAGAS = 100_000
+REMEMBERED_S = 86_400.0
+"""A disclosure is recorded again after this time, because the id may by then belong to another saga."""
 
 
 def audit_entry(verb: str, actor: str, now: Instant, **details: object) -> AuditEntry:
@@ -48,7 +50,7 @@ class AuditLog:
 
     def __init__(self, ledger: Ledger, clock: Clock) -> None:
         self.ledger, self.clock = ledger, clock
-        self.seen: LRUCache[tuple[str, str], bool] = LRUCache(REMEMBERED_SAGAS)
+        self.seen = TTLCache[tuple[str, str], bool](REMEMBERED_SAGAS, REMEMBERED_S, clock.elapsed_s)
 
 
 class CallAudit(NamedTuple):
@@ -67,7 +69,7 @@ class CallAudit(NamedTuple):
         await self._write(saga_id, {"disclosed": "redacted fields", **details})
 
     async def results(self, saga_id: str, *, is_own: bool) -> None:
-        """Record access to a saga's unmasked results. A client polls and adds many steps, so a node records it once."""
+        """Record access to a saga's unmasked results. A client polls and adds many steps, so it is recorded once."""
         if (self.actor, saga_id) not in self.log.seen:
             if is_own:
                 self.log.seen[self.actor, saga_id] = False

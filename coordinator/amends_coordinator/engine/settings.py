@@ -12,6 +12,7 @@ class EngineSettings:
     Attributes:
         idle_unload_s: A saga that waits longer than this leaves memory until it is due.
         retention_s: How long an ended saga keeps its payloads. 0 means forever.
+        delete_after_s: How long an ended saga keeps its row, and so its id. 0 means forever.
         trace_ratio: The fraction of traces to sample. None disables spans and forwards the initiator's trace context.
         trace_parent_based: Whether the initiator's sampled flag overrides `trace_ratio`.
     """
@@ -27,5 +28,6 @@ class EngineSettings:
     max_watchers: int = 1_000
     idle_unload_s: float = 5.0
     retention_s: float = 30 * 86_400.0
+    delete_after_s: float = 0.0
     trace_ratio: float | None = None
     trace_parent_based: bool = True

@@ -15,7 +15,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import grpc
-from cachetools import LRUCache
+from cachetools import TTLCache
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 _log = get_logger("amends.auth")
 
 RECHECK_INTERVAL_S = 1.0
+DEFINITION_NAME_TTL_S = 10.0
+"""How long the definition of an unfinished saga is remembered. Another team may reuse the id of a deleted saga."""
 REGISTER_PARTICIPANT = "amends.v1.RegistryService/RegisterParticipant"
 _SUBJECT_FIELDS = ("saga_id", "dead_letter_id", "definition_name", "name", "version")
 
@@ -85,7 +87,7 @@ class AccessControl:
         self._rules, self._ledger, self._boundary, self._sagas = rules, ledger, boundary, sagas
         self._enabled = rules != AccessRules()
         self._usage = UsageTable(rules.limits)
-        self._definition_names: LRUCache[str, str] = LRUCache(10_000)  # by saga id; a saga's definition never changes
+        self._definition_names = TTLCache[str, str](10_000, DEFINITION_NAME_TTL_S, clock.elapsed_s)  # by saga id
 
     def protect(self, method: str, handler: grpc.RpcMethodHandler[Any, Any]) -> grpc.RpcMethodHandler[Any, Any]:
         """Wrap the handler of "package.Service/Method", which must take and return bytes."""
@@ -175,6 +177,8 @@ class AccessControl:
                 if (stored := await self._ledger.load_outline(saga_id)) is None:
                     raise SagaNotFoundError(saga_id)  # the handler must not run: another caller may create the saga
                 name = stored.saga.plan.name
+                if stored.saga.state.ended:  # Retention may delete it at any moment.
+                    return name
             self._definition_names[text] = name
         return name
 

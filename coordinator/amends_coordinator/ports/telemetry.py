@@ -73,6 +73,10 @@ class Telemetry(Protocol):
         """Retention purged `count` sagas since the last report."""
         ...
 
+    def sagas_deleted(self, count: int) -> None:
+        """Retention deleted `count` purged sagas since the last report."""
+        ...
+
     def retention_failed(self, error: BaseException) -> None:
         """Retention raised an unexpected error and will retry."""
         ...

@@ -82,6 +82,9 @@ class ExportingTelemetry:
     def sagas_purged(self, count: int) -> None:
         self._inner.sagas_purged(count)
 
+    def sagas_deleted(self, count: int) -> None:
+        self._inner.sagas_deleted(count)
+
     def retention_failed(self, error: BaseException) -> None:
         self._inner.retention_failed(error)
 

@@ -152,6 +152,9 @@ class LogTelemetry:
     def sagas_purged(self, count: int) -> None:
         self._log.info(names.SAGAS_PURGED, **{names.COUNT: count})
 
+    def sagas_deleted(self, count: int) -> None:
+        self._log.info(names.SAGAS_DELETED, **{names.COUNT: count})
+
     def retention_failed(self, error: BaseException) -> None:
         self._log.error(names.RETENTION_FAILED, exc_info=error)
 

@@ -948,7 +948,7 @@ Global___GetSagaStatisticsResponse: _TypeAlias = GetSagaStatisticsResponse  # no
 
 @_typing.final
 class DefinitionStatistics(_message.Message):
-    """Counts for all versions of one definition, including purged sagas."""
+    """Counts for all versions of one definition, including purged sagas but not deleted ones."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -270,7 +270,7 @@ class Saga(_message.Message):
     """Whether the outcome relies on an assumption that no participant has confirmed."""
     purged: _builtins.bool
     """Whether retention has removed the input, output, labels and intents. The id stays reserved: starting it again with
-    an equal input returns this saga.
+    an equal input returns this saga, until `AMENDS_DELETE_AFTER_S` deletes it.
     """
     point_of_no_return_passed: _builtins.bool
     """Whether the saga has passed the point of no return and can no longer roll back."""

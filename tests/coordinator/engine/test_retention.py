@@ -1,17 +1,20 @@
-"""The purge loop."""
+"""The purge and deletion loops."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.links import Links, Parent
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.engine.cluster.retention import PURGE_BATCH_SIZE
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.support.engine.rig import rig
+from tests.support.ledger.sagas import DEFINITION, new, saga
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
@@ -82,3 +85,38 @@ async def test_zero_retention_never_purges() -> None:
     assert ledger.faults
     record = ledger.store.records[SagaId("s")]
     assert (record.stored.purged, len(record.stored.saga.intents)) == (None, 2)
+
+
+class DeletingLedger(MemoryLedger):
+    """Records the batches that it deletes. It refuses the first, as if a row were locked."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.batches: list[list[SagaId]] = []
+
+    async def delete_expired(self, ids, *, written_before) -> bool:
+        self.batches.append(ids)
+        return len(self.batches) > 1 and await super().delete_expired(ids, written_before=written_before)
+
+
+async def test_large_family_is_deleted_in_batches_with_its_root_last() -> None:
+    """S9, L2."""
+    ledger = DeletingLedger()
+    async with rig(ledger, retention_s=SOON_S, delete_after_s=2 * SOON_S) as stage:
+        ended = {"state": SagaState.COMMITTED, "due_time": None, "ended_time": 1, "updated_time": 1}
+        await ledger.put_definition(DEFINITION)
+        for number in range(MANY):
+            await ledger.start(new(replace(saga(f"s~{number}"), links=Links(parent=Parent(saga_id="s")), **ended)))
+        await ledger.start(new(replace(saga("s"), **ended)))
+        await eventually(lambda: stage.telemetry.deleted == [MANY + 1], what="all are deleted")
+    assert [len(batch) for batch in ledger.batches] == [100, 100, 100, 51]
+    assert (ledger.batches[-1][-1], ledger.store.records) == ("s", {})
+
+
+async def test_deleted_saga_is_not_served_from_a_cache() -> None:
+    """S9, S11."""
+    async with rig(MemoryLedger(), retention_s=SOON_S, delete_after_s=4 * SOON_S) as stage:
+        for count in (1, 2):
+            await stage.start("s", "a")
+            await eventually(lambda count=count: sum(stage.telemetry.deleted) == count, what="it is deleted")
+            assert await stage.engine.wait(SagaId("s"), timeout_s=0) is None

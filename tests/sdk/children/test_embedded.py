@@ -60,3 +60,19 @@ def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, i
     engine.dispose()
     assert (f"than {days} days, but saga 'long-tour' may run for 80 days, 1:00:00" in caplog.text) is is_warned
     assert "long-leg" not in caplog.text
+
+
+@pytest.mark.slow
+def test_deleted_family_runs_again_with_new_children(tmp_path):
+    """S9."""
+    settings, starts = {"retention_s": 2, "delete_after_s": 2.5, "sweep_interval_s": 0.1}, []
+    with amends.embedded_sync(f"sqlite:///{tmp_path / 'sagas.db'}", services=[Depot()], settings=settings) as sagas:
+        for _ in range(2):
+            handle = sagas.start(order, TWO_PARCELS, saga_id="o")
+            children = [handle.child(ship, index, timeout=TIMEOUT) for index in range(2)]
+            starts.append(children[0].get().create_time)
+            for child in children:
+                child.signal(delivered, Delivery())
+            assert isinstance(handle.wait(TIMEOUT), Committed)
+            eventually_blocking(lambda: not list(sagas.list()), what="the family is deleted")
+    assert starts[0] != starts[1]

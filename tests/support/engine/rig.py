@@ -128,6 +128,7 @@ class Telemetry:
     announced: list[str] = field(default_factory=list[str])
     left: list[str] = field(default_factory=list[str])
     purged: list[int] = field(default_factory=list[int])
+    deleted: list[int] = field(default_factory=list[int])
     unreadable: list[str] = field(default_factory=list[str])
     started: list[str] = field(default_factory=list[str])
     moved: list[SagaState] = field(default_factory=list[SagaState])
@@ -175,6 +176,9 @@ class Telemetry:
 
     def sagas_purged(self, count: int) -> None:
         self.purged.append(count)
+
+    def sagas_deleted(self, count: int) -> None:
+        self.deleted.append(count)
 
     def retention_failed(self, error: BaseException) -> None:
         self.failures.append(error)

@@ -1,6 +1,6 @@
-"""Purges the payloads of old sagas in small batches, leaving the writer free in between.
+"""Purges the payloads of old sagas, and deletes purged sagas, in small batches that leave the writer free in between.
 
-The saga rows stay forever, so that an id runs only once.
+A purged saga's row keeps its id from running again. It is deleted only if `delete_after_s` is set (S9).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from amends_coordinator.engine.execution.driver import DriverContext
 
@@ -20,32 +20,39 @@ PURGE_BATCH_SIZE = 100
 """The commit dominates a batch's cost, so smaller batches would delay running sagas as long and more often."""
 
 REPORT_EVERY = 10_000
-"""During a long purge, progress is reported after this many sagas."""
+"""During a long purge or deletion, progress is reported after this many sagas."""
 
 SHORTEST_PAUSE_S = 0.02
 PAUSE_PER_WORK = 4.0
-"""Retention uses at most a fifth of the writer's time."""
+"""Purging and deleting each use at most a fifth of the writer's time."""
 
 LONGEST_INTERVAL_S = 60.0
 
 
 class Retention:
-    """One node's purge loop. `on_purge` receives the cutoff time of each batch that may have purged sagas."""
+    """One node's retention. `on_purge` receives the cutoff time of each batch that may have purged sagas."""
 
     def __init__(self, context: DriverContext, *, on_purge: Callable[[Instant], None]) -> None:
         self._context = context
         self._on_purge = on_purge
         self._keep_us = round(context.settings.retention_s * 1e6)
+        self._delete_after_us = round(context.settings.delete_after_s * 1e6)
         # Purging late by a tenth of the retention period is acceptable.
         self._interval_s = max(context.settings.sweep_interval_s, min(LONGEST_INTERVAL_S, self._keep_us / 1e7))
         self._unreported = 0
         self._now, self._now_s = int(context.clock.now()), context.clock.elapsed_s()
 
     async def run(self) -> None:
-        """Purge until cancelled or fenced. Returns at once if retention is off."""
+        """Purge and delete until cancelled or fenced. Returns at once if retention is off."""
+        async with asyncio.TaskGroup() as tasks:
+            if self._delete_after_us:
+                tasks.create_task(self._repeat(self._delete_expired), name="delete expired sagas")
+            await self._repeat(self._purge_batch)
+
+    async def _repeat(self, work: Callable[[], Awaitable[float]]) -> None:
         while self._keep_us:
             try:
-                pause_s = await self._purge_batch()
+                pause_s = await work()
             except NodeFencedError:
                 return  # the sweeper notices too and stops the node
             except LedgerUnavailableError:
@@ -57,11 +64,7 @@ class Retention:
 
     async def _purge_batch(self) -> float:
         """Purge one batch and return the delay before the next, in seconds."""
-        clock = self._context.clock
-        began_s = clock.elapsed_s()
-        # Purging is irreversible, so a forward clock step is followed gradually, at twice the speed of real time.
-        self._now, self._now_s = min(clock.now(), self._now + round(2e6 * (began_s - self._now_s))), began_s
-        ended_before = Instant(self._now - self._keep_us)
+        began_s, ended_before = self._context.clock.elapsed_s(), self._cutoff(self._keep_us)
         count = await self._context.ledger.purge(ended_before=ended_before, limit=PURGE_BATCH_SIZE)
         if count:
             self._context.lease.renew(began_s)
@@ -72,5 +75,34 @@ class Retention:
         if self._unreported and (not has_more or self._unreported >= REPORT_EVERY):
             self._context.telemetry.sagas_purged(self._unreported)
             self._unreported = 0
-        took_s = clock.elapsed_s() - began_s
-        return max(SHORTEST_PAUSE_S, took_s * PAUSE_PER_WORK) if has_more else self._interval_s
+        return self._pause_s(began_s) if has_more else self._interval_s
+
+    async def _delete_expired(self) -> float:
+        """Look once at each saga that is old enough, and return the delay before the next pass, in seconds."""
+        ledger, cutoff = self._context.ledger, self._cutoff(self._delete_after_us)
+        after, unreported = Instant(0), 0
+        while page := await ledger.find_expired(written_before=cutoff, after=after, limit=PURGE_BATCH_SIZE):
+            for start in range(0, len(page.ids), PURGE_BATCH_SIZE):
+                began_s, batch = self._context.clock.elapsed_s(), page.ids[start : start + PURGE_BATCH_SIZE]
+                if not await ledger.delete_expired(batch, written_before=cutoff):
+                    break
+                unreported += len(batch)
+                await asyncio.sleep(self._pause_s(began_s))
+            if unreported >= REPORT_EVERY:
+                self._context.telemetry.sagas_deleted(unreported)
+                unreported = 0
+            after = page.last_time
+            await asyncio.sleep(SHORTEST_PAUSE_S)
+        if unreported:
+            self._context.telemetry.sagas_deleted(unreported)
+        return self._interval_s
+
+    def _cutoff(self, age_us: int) -> Instant:
+        """Retention is irreversible, so a forward clock step is followed gradually, at twice the speed of real time."""
+        clock = self._context.clock
+        now_s = clock.elapsed_s()
+        self._now, self._now_s = min(clock.now(), self._now + round(2e6 * (now_s - self._now_s))), now_s
+        return Instant(self._now - age_us)
+
+    def _pause_s(self, began_s: float) -> float:
+        return max(SHORTEST_PAUSE_S, (self._context.clock.elapsed_s() - began_s) * PAUSE_PER_WORK)

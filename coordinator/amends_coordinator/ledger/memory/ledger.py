@@ -39,6 +39,7 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
+from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
 from amends_coordinator.sizes import saga_bytes
 
@@ -216,6 +217,31 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             record.participants = frozenset()
         return len(over[:limit])
 
+    async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
+        await self._reading()
+        times: list[Instant] = []
+        roots: list[tuple[SagaId, Instant, list[Child]]] = []
+        children: list[Child] = []
+        for record in sorted(self.store.records.values(), key=lambda each: each.stored.saga.updated_time):
+            saga, has_expired = record.stored.saga, _has_expired(record, written_before)
+            if saga.state.ended and after < saga.updated_time < written_before and len(times) < limit:
+                times.append(saga.updated_time)
+            if saga.links is not None and saga.links.parent is not None:
+                children.append(Child(saga.id, saga.links.parent.saga_id, has_expired))
+            elif has_expired and saga.updated_time in times[-1:]:
+                roots.append((saga.id, saga.updated_time, children))
+        return expired_page(roots, last_time=times[-1], limit=limit) if times else None
+
+    async def delete_expired(self, ids: Sequence[SagaId], *, written_before: Instant) -> bool:
+        await self._writing()
+        store = self.store
+        if store.is_restoring or not all(_has_expired(store.records.get(each), written_before) for each in ids):
+            return False
+        for saga_id in ids:
+            del store.records[saga_id]
+        store.audit = {key: entry for key, entry in store.audit.items() if entry.saga_id not in ids}
+        return True
+
     def _awaits_busy_child(self, wanted: SagaFilter, saga: Saga) -> bool:
         if wanted.stalled_since is None or not any(call.awaits_child for call in saga.intents):
             return False
@@ -385,6 +411,12 @@ def _definition_position(stored: StoredDefinition) -> tuple[Instant, str, Defini
 def _is_purgeable(stored: StoredSaga) -> bool:
     saga = stored.saga
     return stored.purged is None and saga.state.ended and saga.due_time is None and not saga.attention_required
+
+
+def _has_expired(record: Record | None, written_before: Instant) -> bool:
+    if record is None or record.stored.purged is None:
+        return False
+    return not record.stored.saga.attention_required and record.stored.saga.updated_time < written_before
 
 
 def _has_timed_out(saga: Saga, now: Instant) -> bool:

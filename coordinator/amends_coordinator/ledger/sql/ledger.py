@@ -16,7 +16,7 @@ from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
-from amends_coordinator.ledger.sql import handover, holds, membership, migrate, sizes
+from amends_coordinator.ledger.sql import expiry, handover, holds, membership, migrate, sizes
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
 from amends_coordinator.ledger.sql.read import dead_letters, older_schema, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
@@ -80,6 +80,7 @@ if TYPE_CHECKING:
     )
     from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, RegistryChanges, SlotClaim
     from amends_coordinator.ports.ledger.deployments import Deployment
+    from amends_coordinator.ports.ledger.expiry import ExpiredPage
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
     from amends_coordinator.ports.ledger.outcomes import Outcomes
@@ -300,7 +301,9 @@ class SqlLedger:
         saga = new.saga
         verdict = await self._opened().writer.start(new, state_bytes(saga))
         if verdict is not WRITTEN:
-            return Started(started=verdict is Verdict.WRITTEN_EARLIER, stored=await self._reload(saga.id))
+            if (stored := await self.load(saga.id)) is None:
+                raise LedgerUnavailableError(f"retention has just deleted an earlier saga {saga.id}; try again")
+            return Started(started=verdict is Verdict.WRITTEN_EARLIER, stored=stored)
         if len(saga.input) > INLINE_BYTES:
             self._live.add(saga)
         return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner, waits_for=new.waits_for))
@@ -408,6 +411,13 @@ class SqlLedger:
         return await self._opened().writer.run(
             lambda connection: 0 if holds.is_restoring(connection) else purge(connection)
         )
+
+    async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
+        find = partial(expiry.find_expired, written_before=written_before, after=after, limit=limit)
+        return await self._opened().pool.run(find)
+
+    async def delete_expired(self, ids: Sequence[SagaId], *, written_before: Instant) -> bool:
+        return await self._opened().writer.run(partial(expiry.delete_expired, ids=ids, written_before=written_before))
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         access = self._opened()

@@ -58,7 +58,7 @@ class HoldStore(Protocol):
         `paused_time` is the last heartbeat of any node, or its own last write if that is later. A saga that is already
         paused keeps its time. Only commands write a paused saga: no node claims, takes over or releases it.
 
-        Nothing is purged while such a hold exists. After its release, `Ledger.claim` resumes the paused sagas.
+        Retention pauses while such a hold exists. After its release, `Ledger.claim` resumes the paused sagas.
         """
         ...
 

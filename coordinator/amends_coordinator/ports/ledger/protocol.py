@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.ports.ledger.expiry import ExpiredPage
     from amends_coordinator.ports.ledger.outcomes import Outcomes
 
 
@@ -219,6 +220,22 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         message and dead letter errors, which may quote payloads. The rest of the saga's row, its dead letters and audit
         entries remain. `version` is incremented and the times are unchanged. Sagas with an open dead letter, remaining
         work or a locked row are skipped. A batch is also bounded by size, so only a count of 0 means that none is left.
+        """
+        ...
+
+    async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
+        """Find the families that retention may delete, or return None if no saga is left to look at.
+
+        It looks at the next `limit` ended sagas that were last written after `after` and before `written_before`, and
+        at any others with the same time as the last. A page may be empty. See `ports.ledger.expiry` for the rules.
+        """
+        ...
+
+    async def delete_expired(self, ids: Sequence[SagaId], *, written_before: Instant) -> bool:
+        """Delete the next sagas of an `ExpiredPage` with all their rows, including dead letters and audit entries.
+
+        It deletes nothing and returns False if one of them is missing, locked or not expired, or during the hold of a
+        restore. The caller must then drop the rest of the page, which may have their parents.
         """
         ...
 

@@ -165,4 +165,8 @@ async def test_retention_leaves_a_locked_saga_for_later(postgres_ledger: str) ->
             await ledger.purge(ended_before=after(2), limit=2)
         assert (await ledger.start(new(saga("order-3")))).started
     assert await ledger.purge(ended_before=after(2), limit=2) == 1
+    with operator(postgres_ledger, LOCKS["the saga's row"]):
+        assert not await ledger.delete_expired(["order-0", "order-1"], written_before=after(2))
+        assert await ledger.delete_expired(["order-2"], written_before=after(2))
+    assert await ledger.delete_expired(["order-0", "order-1"], written_before=after(2))
     await ledger.close()

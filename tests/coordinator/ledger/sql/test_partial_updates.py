@@ -164,6 +164,7 @@ def test_unacknowledged_write_is_not_a_baseline() -> None:
     last.stored([queued(new(first))], "batch-1")
     assert last.before(decision) is first
     assert last.before(write(first, 2)) is None, "somebody else has written the saga since"
+    assert last.before(write(saga("order-1", time=after(9)), 1)) is None, "a new saga has the id of a deleted one"
     last.sent([queued(decision)], "batch-2")
     assert last.before(write(first, 2)) is None
     assert last.was_sent(queued(write(first, 1)), "batch-2")

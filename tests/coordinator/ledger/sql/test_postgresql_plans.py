@@ -15,7 +15,7 @@ from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import upgrade
-from amends_coordinator.ledger.sql import handover
+from amends_coordinator.ledger.sql import expiry, handover
 from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
 from amends_coordinator.ledger.sql.postgresql import pipeline
 from amends_coordinator.ledger.sql.read import list_statements, reads
@@ -146,6 +146,9 @@ def test_retention_uses_its_index(postgres_ledger: str) -> None:
     """L2: recent and purged sagas are not scanned."""
     found = explain(postgres_ledger, lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
     assert "Index Scan using ix_saga_retention" in found
+    assert "Sort" not in found
+    found = explain(postgres_ledger, partial(expiry.find_expired, written_before=after(1), after=0, limit=5))
+    assert "Scan using ix_saga_updated" in found
     assert "Sort" not in found
 
 

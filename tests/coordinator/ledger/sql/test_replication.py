@@ -178,6 +178,8 @@ CALLS = {
     "reschedule_future": lambda ledger: ledger.reschedule_future(after(9)),
     "release_orphans": lambda ledger: ledger.release_orphans(),
     "purge": lambda ledger: ledger.purge(ended_before=after(0), limit=1),
+    "find_expired": lambda ledger: ledger.find_expired(written_before=after(0), after=0, limit=1),
+    "delete_expired": lambda ledger: ledger.delete_expired([], written_before=after(0)),
     "load": lambda ledger: ledger.load("new"),
     "load_outline": lambda ledger: ledger.load_outline("new"),
     "load_steps": lambda ledger: ledger.load_steps("new", ["authorize"]),

@@ -15,7 +15,7 @@ from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.sql import encode, handover, schema
+from amends_coordinator.ledger.sql import encode, expiry, handover, schema
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
@@ -54,8 +54,8 @@ def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
     return "\n".join(str(row[3]) for row in explained(path, run_query, "EXPLAIN QUERY PLAN"))
 
 
-def explained(path, run_query, keyword):
-    engine = dialect(path).writer_engine()
+def explained(path, run_query, keyword, *, is_read=False):
+    engine = dialect(path).reader_engine(1) if is_read else dialect(path).writer_engine()
     asked: list[tuple[str, Any]] = []
 
     def note(connection: object, cursor: object, statement: str, values: object, *rest: object) -> None:
@@ -66,7 +66,7 @@ def explained(path, run_query, keyword):
             event.listen(engine, "before_cursor_execute", note)
             run_query(connection)
             event.remove(engine, "before_cursor_execute", note)
-            statement, values = next(each for each in asked if not each[0].startswith("PRAGMA"))
+            statement, values = next(each for each in asked if not each[0].startswith(("PRAGMA", "BEGIN")))
             return connection.exec_driver_sql(f"{keyword} {statement}", values).fetchall()
     finally:
         engine.dispose()
@@ -115,6 +115,12 @@ def test_claims_read_no_column_behind_the_input(tmp_path, left):
 def test_retention_uses_its_index(tmp_path: Path) -> None:
     found = plan_for(make_file(tmp_path), lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
     assert found == "SEARCH saga USING INDEX ix_saga_retention (ended_time<?)"
+
+
+def test_search_for_expired_sagas_uses_an_index(tmp_path: Path) -> None:
+    find = partial(expiry.find_expired, written_before=after(1), after=0, limit=5)
+    [(*_, found)] = explained(make_file(tmp_path), find, "EXPLAIN QUERY PLAN", is_read=True)
+    assert found == "SEARCH saga USING COVERING INDEX ix_saga_updated (updated_time>? AND updated_time<?)"
 
 
 def test_documented_retention_query_uses_its_index(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 MAX_DEFINITIONS = 32
 """If a participant serves more definitions than this, its sagas are scanned by state."""
 
-_HAS_PARENT = '{"parent":{"saga_id":"'
+HAS_PARENT = '{"parent":{"saga_id":"'
 """How the column `links` of a child begins. The parent's id follows, and has no character that JSON escapes."""
 
 
@@ -68,7 +68,7 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "owed": (wanted.compensations_owed, {}),
         "updated": (wanted.updated.is_bounded, _ends(wanted.updated, "of")),
         "stalled": (since is not None, {"of_stalled_since": since}),
-        "without_parent": (wanted.without_parent, {"of_any_parent": _HAS_PARENT}),
+        "without_parent": (wanted.without_parent, {"of_any_parent": HAS_PARENT}),
     }
     found = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
     for number, (key, value) in enumerate(sorted(wanted.labels.items())):
@@ -117,7 +117,7 @@ def window_plan(wanted: SagaFilter) -> QueryPlan:
 def _family_scan(parent_id: SagaId) -> IndexScan:
     """Return the scan that finds a saga's children among the ids that could be derived from its id."""
     prefix = derived_prefix(parent_id)
-    values = {"family_first": prefix, "family_end": f"{prefix}\x7f", "of_parent": f'{_HAS_PARENT}{parent_id}"'}
+    values = {"family_first": prefix, "family_end": f"{prefix}\x7f", "of_parent": f'{HAS_PARENT}{parent_id}"'}
     return IndexScan(index=BY_ID, values=values, covers=frozenset())
 
 

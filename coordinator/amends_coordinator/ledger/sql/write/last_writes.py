@@ -59,7 +59,9 @@ class LastWrites:
     def before(self, write: Write) -> Saga | None:
         """Return the stored saga at the version that `write` saw, or None if it is unknown."""
         last = self._stored.get(write.saga.id)
-        return last.content.saga if last is not None and last.version == write.seen_version else None
+        saga = last.content.saga if last is not None and last.version == write.seen_version else None
+        # After retention has deleted a saga, another node may start one with its id.
+        return saga if saga is not None and saga.created_time == write.saga.created_time else None
 
     def was_sent(self, decision: QueuedWrite, batch: str) -> bool:
         """Return whether an equal write was sent in `batch`."""

@@ -1,0 +1,70 @@
+"""Finds and deletes expired sagas, by the rules of `ports.ledger.expiry`.
+
+The search uses the index of last writes, and the prefix that the ids of a saga's descendants share. It is a read, so
+old sagas that must stay cost the writer nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from sqlalchemy import Text, and_, delete, func, select, text
+
+from amends_coordinator.core.model.links import KEPT_LENGTH, derived_prefix
+from amends_coordinator.ledger.sql import holds, schema
+from amends_coordinator.ledger.sql.decode import is_valid_time
+from amends_coordinator.ledger.sql.read.index_scans import HAS_PARENT
+from amends_coordinator.ledger.sql.read.list_statements import BY_ID
+from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from sqlalchemy import ColumnElement, Connection
+
+    from amends_coordinator.core.model.ids import Instant, SagaId
+
+_SAGA = schema.saga.c
+_IS_CHILD = func.substr(func.coalesce(_SAGA.links, ""), 1, len(HAS_PARENT)) == HAS_PARENT
+_BY_LAST_WRITE = schema.saga, "INDEXED BY ix_saga_updated", "sqlite"
+
+
+def find_expired(connection: Connection, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
+    written = _SAGA.updated_time
+    is_next = and_(text(schema.SETTLED), written > after, is_valid_time(written, connection.dialect.name))
+    times = select(written).with_hint(*_BY_LAST_WRITE).where(is_next, written < written_before).order_by(written)
+    if not (window := connection.execute(times.limit(limit)).scalars().all()):
+        return None
+    below, prefix = schema.saga.alias("below").c.id, func.substr(_SAGA.id + "~", 1, KEPT_LENGTH, type_=Text())
+    any_below = select(below).where(below >= prefix, below < prefix + "\x7f").limit(1).scalar_subquery()
+    statement = select(_SAGA.id, written, any_below).with_hint(*_BY_LAST_WRITE).order_by(written)
+    rows = connection.execute(statement.where(is_next, written <= window[-1], _has_expired(written_before), ~_IS_CHILD))
+    roots = (
+        (root_id, time, _children_below(connection, root_id, written_before) if found else ())
+        for root_id, time, found in rows.all()
+    )
+    return expired_page(roots, last_time=window[-1], limit=limit)
+
+
+def _children_below(connection: Connection, root_id: SagaId, written_before: Instant) -> Iterator[Child]:
+    prefix = derived_prefix(root_id)
+    statement = select(_SAGA.id, _SAGA.links, _has_expired(written_before))
+    statement = statement.with_hint(schema.saga, f"INDEXED BY {BY_ID}", "sqlite")
+    rows = connection.execute(statement.where(_SAGA.id >= prefix, _SAGA.id < f"{prefix}\x7f", _IS_CHILD))
+    for saga_id, links, has_expired in rows:
+        yield Child(saga_id, links.removeprefix(HAS_PARENT).partition('"')[0], has_expired)
+
+
+def delete_expired(connection: Connection, ids: Sequence[SagaId], *, written_before: Instant) -> bool:
+    expired = select(_SAGA.id).where(_SAGA.id.in_(ids), _has_expired(written_before)).with_for_update(skip_locked=True)
+    if holds.is_restoring(connection) or len(connection.execute(expired).all()) < len(ids):
+        return False
+    for table in schema.metadata.sorted_tables:
+        if "saga_id" in table.c:
+            connection.execute(delete(table).where(table.c.saga_id.in_(ids)))
+    connection.execute(delete(schema.saga).where(_SAGA.id.in_(ids)))
+    return True
+
+
+def _has_expired(written_before: Instant) -> ColumnElement[bool]:
+    return and_(_SAGA.purged, ~_SAGA.attention_required, _SAGA.updated_time < written_before)
