@@ -36,6 +36,7 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.ports.engine import Actor, SagaBusyError
 from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, StoredSaga, SupersededError, Write
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
+from amends_coordinator.ports.ledger.records import PARENT_ACTOR
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -84,7 +85,8 @@ class CommandRunner:
     async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
         now = self._context.clock.now()
         cause = abort_failure(clean_text(actor.reason), now)
-        request = CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor)
+        details = {"driver": driver} if driver else {}
+        request = CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor, details=details)
         audit = self._audit(request, actor, now, self._ids.token())
         answer = await self._shielded.run(self._request_abort(saga_id, cause, audit, driver))
         if answer is None:
@@ -328,7 +330,7 @@ class CommandRunner:
 
 def parent_actor(parent_id: SagaId) -> Actor:
     """Return the actor that aborts a parent's children."""
-    return Actor(actor=f"saga:{parent_id}", claimed_actor="", reason=f"its parent {parent_id} is rolling back")
+    return Actor(actor=f"{PARENT_ACTOR}{parent_id}", claimed_actor="", reason=f"its parent {parent_id} is rolling back")
 
 
 def _require_saga(request: CommandRequest, stored: StoredSaga | None) -> StoredSaga:

@@ -691,22 +691,29 @@ class ListAuditEntriesRequest(_message.Message):
     SAGA_ID_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    WITHOUT_ROUTINE_ABORTS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """Filter by saga id. Optional."""
     page_size: _builtins.int
     """The page size. Default 100, at most 1,000."""
     page_token: _builtins.str
     """The previous page's `next_page_token`. Empty: the first page."""
+    without_routine_aborts: _builtins.bool
+    """Leave out the aborts of ordinary rollbacks: those that a saga's client sent with its `driver` number, and those
+    that a parent sent to its children. A page then looks at no more than 100,000 entries, so it may be short or empty
+    although it has a `next_page_token`.
+    """
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        without_routine_aborts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "saga_id", b"saga_id", "without_routine_aborts", b"without_routine_aborts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

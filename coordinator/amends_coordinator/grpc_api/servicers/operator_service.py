@@ -163,7 +163,8 @@ class OperatorService:
         size = checks.page_size("page_size", request.page_size)
         before = checks.text_page_token("page_token", request.page_token)
         checks.raise_if_any()
-        page = await self._ledger.list_audit_entries(saga_id, limit=size, before=before)
+        with_routine = not request.without_routine_aborts
+        page = await self._ledger.list_audit_entries(saga_id, limit=size, before=before, with_routine=with_routine)
         return pb.ListAuditEntriesResponse(
             audit_entries=map(audit_message, page.entries), next_page_token=page_token(page.next)
         )

@@ -27,6 +27,7 @@ from amends_coordinator.ports.ledger import (
     WriteRefusedError,
 )
 from amends_coordinator.ports.ledger.outcomes import COMPENSATION_SAMPLE, Outcomes
+from amends_coordinator.ports.ledger.records import DRIVER_DETAILS, PARENT_ACTOR
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -119,10 +120,11 @@ class MemoryOperatorStore(MemoryAccess):
         return merge_groups(map(_group_of_one, self._letters(wanted)), detailed=detailed)
 
     async def list_audit_entries(
-        self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
+        self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None, with_routine: bool = True
     ) -> AuditPage:
         await self._reading()
         chosen = (entry for entry in self.store.audit.values() if saga_id is None or entry.saga_id == saga_id)
+        chosen = (entry for entry in chosen if with_routine or not _is_routine(entry))
         found = sorted(chosen, key=_audit_position, reverse=True)
         following = [entry for entry in found if before is None or _audit_position(entry) < before]
         shown = following[:limit]
@@ -237,6 +239,10 @@ def _group_of_one(found: FoundLetter) -> LetterGroup:
 
 def _position(found: FoundLetter) -> tuple[Instant, DeadLetterId]:
     return (found.letter.opened_time, found.letter.id)
+
+
+def _is_routine(entry: AuditEntry) -> bool:
+    return entry.details.startswith(DRIVER_DETAILS) or entry.actor.startswith(PARENT_ACTOR)
 
 
 def _audit_position(entry: AuditEntry) -> tuple[Instant, str]:

@@ -547,11 +547,10 @@ class SqlLedger:
         return merge_groups(parts, detailed=detailed)
 
     async def list_audit_entries(
-        self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
+        self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None, with_routine: bool = True
     ) -> AuditPage:
-        return await self._opened().pool.run(
-            lambda connection: dead_letters.audit_page(connection, saga_id, limit=limit, before=before)
-        )
+        page = partial(dead_letters.audit_page, saga_id=saga_id, limit=limit, before=before, with_routine=with_routine)
+        return await self._opened().pool.run(page)
 
     async def count_outcomes(self, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
         return await self._opened().pool.run(partial(count_outcomes, edges=edges))

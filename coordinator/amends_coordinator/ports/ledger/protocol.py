@@ -118,9 +118,12 @@ class OperatorStore(Protocol):
         ...
 
     async def list_audit_entries(
-        self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
+        self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None, with_routine: bool = True
     ) -> AuditPage:
-        """List the audit entries of one saga or of all, newest first."""
+        """List the audit entries of one saga or of all, newest first.
+
+        Without the routine aborts of drivers and parents, a page may be short or empty although `next` is set.
+        """
         ...
 
     async def count_outcomes(self, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:

@@ -33,6 +33,7 @@ async def nodes(visit: Visit) -> Response:
 
 async def audit_log(visit: Visit) -> Response:
     request = ListAuditEntriesRequest(saga_id=visit.query.get("saga", "").strip())
+    request.without_routine_aborts = not (request.saga_id or visit.query.get("all"))
     return await _page(visit, "audit", visit.api.operator.ListAuditEntries, request)
 
 

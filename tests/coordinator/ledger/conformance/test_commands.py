@@ -12,6 +12,7 @@ from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
 from amends_coordinator.core.model.links import Links, Parent
 from amends_coordinator.core.model.saga import Attempt
 from amends_coordinator.core.model.states import IntentState
+from amends_coordinator.ledger.sql.read import dead_letters
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, Write, WriteRefusedError
 from tests.support.ledger.commands import entry, parked, put, retried, write
 from tests.support.ledger.rigs import Rig, opened
@@ -119,6 +120,22 @@ async def test_unstorable_text_is_cleaned(ledger: Ledger) -> None:
     await ledger.append_command(write(retried(value, time=after(9)), 2), audit)
     (kept,) = (await ledger.list_audit_entries(SAGA, limit=1, before=None)).entries
     assert kept.reason in ("a\ufffdb\ufffd", "a\0b\ud800")
+
+
+@pytest.mark.parametrize(("limit", "scan_limit"), [(9, 100), (1, 100), (9, 2), (1, 3), (2, 1)])
+async def test_audit_log_can_leave_out_routine_aborts(ledger: Ledger, monkeypatch, limit, scan_limit) -> None:
+    monkeypatch.setattr(dead_letters, "AUDIT_SCAN_LIMIT", scan_limit)
+    driver, parent = {"details": '{"driver": 1}'}, {"actor": "saga:order-1"}
+    for number, changes in enumerate(({}, driver, parent, driver, {}, {"actor": "sagan"}, parent, driver)):
+        await ledger.put_audit(dataclasses.replace(entry("", number), saga_id=None, verb="AbortSaga", **changes))
+    found, before = [], None
+    while True:
+        page = await ledger.list_audit_entries(None, limit=limit, before=before, with_routine=False)
+        found += [each.id for each in page.entries]
+        if (before := page.next) is None:
+            break
+    assert found == ["audit-5", "audit-4", "audit-0"]
+    assert len((await ledger.list_audit_entries(None, limit=9, before=None)).entries) == 8
 
 
 async def test_audit_log_is_paginated(ledger: Ledger) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import ColumnElement, Select, and_, bindparam, func, literal, or_, select, tuple_
+from sqlalchemy import ColumnElement, Select, and_, bindparam, func, literal, or_, select, true, tuple_
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
@@ -24,6 +24,7 @@ from amends_coordinator.ports.ledger import (
     NodeRow,
     UnreadableSagaError,
 )
+from amends_coordinator.ports.ledger.records import DRIVER_DETAILS, PARENT_ACTOR
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,6 +35,13 @@ if TYPE_CHECKING:
 
 _log = get_logger(__name__)
 
+AUDIT_SCAN_LIMIT = 100_000
+"""The most entries that a filtered page looks at. No index leaves out the routine aborts."""
+
+_IS_ROUTINE = or_(
+    schema.audit_entry.c.details.startswith(DRIVER_DETAILS),
+    func.substr(schema.audit_entry.c.actor, 1, len(PARENT_ACTOR)) == PARENT_ACTOR,
+)
 _LETTER = schema.dead_letter
 _WITH_CALL = _LETTER.join(schema.saga, schema.saga.c.id == _LETTER.c.saga_id).outerjoin(
     schema.intent,
@@ -139,31 +147,36 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
 
 
 def audit_page(
-    connection: Connection, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
-) -> AuditPage:
-    return skipping_corrupt_times(
-        connection,
-        "audit entries",
-        lambda time_check: _audit_page(connection, saga_id, limit=limit, before=before, time_check=time_check),
-    )
-
-
-def _audit_page(
-    connection: Connection, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None, time_check: str
+    connection: Connection,
+    saga_id: SagaId | None,
+    *,
+    limit: int,
+    before: tuple[Instant, str] | None,
+    with_routine: bool,
 ) -> AuditPage:
     table = schema.audit_entry
-    statement = select(table).order_by(table.c.created_time.desc(), table.c.id.desc()).limit(limit + 1)
-    if time_check:
-        statement = statement.where(is_valid_time(table.c.created_time, time_check))
-    if saga_id is not None:
-        statement = statement.where(table.c.saga_id == saga_id)
-    if before is not None:
-        position = tuple_(literal(before[0], InstantType()), literal(before[1]))
-        statement = statement.where(tuple_(table.c.created_time, table.c.id) < position)
-    rows = connection.execute(statement).mappings().all()
-    shown = rows[:limit]
-    further = (shown[-1]["created_time"], shown[-1]["id"]) if len(rows) > limit else None
-    return AuditPage(entries=tuple(map(_entry, shown)), next=further)
+
+    def position(time: Instant, entry_id: str) -> ColumnElement[Any]:
+        return tuple_(literal(time, InstantType()), literal(entry_id))
+
+    def read(time_check: str) -> AuditPage:
+        key, last = (table.c.created_time, table.c.id), None
+        statement = select(table).order_by(*(column.desc() for column in key))
+        if time_check:
+            statement = statement.where(is_valid_time(table.c.created_time, time_check))
+        if saga_id is not None:
+            statement = statement.where(table.c.saga_id == saga_id)
+        if before is not None:
+            statement = statement.where(tuple_(*key) < position(*before))
+        if not with_routine:
+            last = connection.execute(statement.with_only_columns(*key).offset(AUDIT_SCAN_LIMIT - 1).limit(1)).first()
+            statement = statement.where(~_IS_ROUTINE, tuple_(*key) >= position(*last) if last else true())
+        rows = connection.execute(statement.limit(limit + 1)).mappings().all()
+        shown = rows[:limit]
+        further = (shown[-1]["created_time"], shown[-1]["id"]) if len(rows) > limit else last
+        return AuditPage(entries=tuple(map(_entry, shown)), next=None if further is None else (further[0], further[1]))
+
+    return skipping_corrupt_times(connection, "audit entries", read)
 
 
 def nodes(connection: Connection) -> Sequence[NodeRow]:
