@@ -16,7 +16,7 @@ import psutil
 
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.support.scenarios.processes import Process
-from tests.verification.soak import backlog
+from tests.verification.soak import backlog, memory
 from tests.verification.soak.application import API_RATE
 from tests.verification.soak.audit import audit
 
@@ -70,8 +70,8 @@ async def run_processes(data: Path, arguments: list[str]) -> None:
             await asyncio.sleep(0.25)
     if load.returncode:
         raise RuntimeError(f"the application failed:\n{(data / 'application.log').read_text()[-5_000:]}")
-    memory = " ".join(f"{name}={size / 1e6:.0f}MB" for name, size in peaks.items())
-    print(f"{data.name}: api_requests={api.request_count} peak memory: {memory}", flush=True)
+    sizes = " ".join(f"{name}={size / 1e6:.0f}MB" for name, size in peaks.items())
+    print(f"{data.name}: api_requests={api.request_count} peak memory: {sizes}", flush=True)
 
 
 async def soak(mode: str, *arguments: str) -> Counter[str]:
@@ -99,8 +99,12 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="make soak", description=__doc__)
     parser.add_argument("--short", action="store_true", help="run a small form, for up to a minute")
     parser.add_argument("--backlog", action="store_true", help="queue sagas behind a rate, and kill the coordinator")
+    parser.add_argument("--memory", action="store_true", help="run 300,000 mixed sagas, and look for a memory leak")
     options = parser.parse_args()
     for variable in [name for name in os.environ if name.startswith(("AMENDS_", "OTEL_"))]:
         del os.environ[variable]
-    run = backlog.main(DATA / "backlog", short=options.short) if options.backlog else main(short=options.short)
+    if options.memory:
+        run = memory.main(DATA / "memory", short=options.short)
+    else:
+        run = backlog.main(DATA / "backlog", short=options.short) if options.backlog else main(short=options.short)
     sys.exit(asyncio.run(run))
