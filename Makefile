@@ -227,6 +227,10 @@ bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from the last 
 bench-list: $(VENV)/.ready ## Measure lists of a million sagas on both databases (several minutes, 6 GB of disk)
 	@$(RUN)/python -m benchmarks.bench_list $(ARGS)
 
+.PHONY: bench-disk
+bench-disk: $(VENV)/.ready ## Measure the ledger's bytes and WAL per saga on both databases
+	@$(RUN)/python -m benchmarks.bench_disk $(ARGS)
+
 .PHONY: bench-barrier
 bench-barrier: $(VENV)/.ready ## Measure the barrier: one call with and without it, on both databases
 	@$(RUN)/python -m benchmarks.bench_barrier $(ARGS)
