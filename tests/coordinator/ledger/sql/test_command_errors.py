@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import LiteralString, TypeAlias
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import SagaId
-from amends_coordinator.core.model.states import DeadLetterReason
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
 from tests.support.ledger.commands import cause, entry, parked, put, retried, write
@@ -119,4 +120,22 @@ async def test_abort_of_locked_saga_times_out(postgres_ledger: str) -> None:
     found = await ledger.load(SAGA)
     assert found is not None
     assert found.version == 2
+    await ledger.close()
+
+
+async def test_start_that_meets_a_saga_just_before_its_deletion_can_be_repeated(tmp_path, monkeypatch) -> None:
+    """S9."""
+    ledger = await open_file(make_file(tmp_path))
+    await put(ledger, replace(saga(SAGA), state=SagaState.COMMITTED, due_time=None, ended_time=after(1)))
+    await ledger.purge(ended_before=after(2), limit=1)
+    load = ledger.load
+
+    async def delete_and_load(saga_id):
+        assert await ledger.delete_expired([saga_id], written_before=after(2))
+        return await load(saga_id)
+
+    monkeypatch.setattr(ledger, "load", delete_and_load)
+    with pytest.raises(LedgerUnavailableError, match="try again"):
+        await ledger.start(new(saga(SAGA), request="again"))
+    assert (await ledger.start(new(saga(SAGA), request="again"))).started
     await ledger.close()
