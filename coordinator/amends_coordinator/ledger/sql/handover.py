@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from sqlalchemy import (
     and_,
-    bindparam,
     case,
     exists,
     false,
@@ -31,7 +30,7 @@ from sqlalchemy import (
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import text_to_instant
-from amends_coordinator.ledger.sql.membership import IS_IN_FLIGHT, SLICE, lock_sagas
+from amends_coordinator.ledger.sql.membership import IS_IN_FLIGHT, SLICE, lock_sagas, update_sagas
 from amends_coordinator.ledger.sql.schema import PAUSED_TIME, UNFINISHED, intent, node, saga
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
@@ -119,10 +118,7 @@ def release_page(connection: Connection, release: Release) -> Release | None:
     interrupted = [saga_id for page in pages.values() for saga_id, is_interrupted in page if is_interrupted]
     ids = lock_sagas(connection, saga.c.id.in_(interrupted), _is_owned_by(release.owners)) if interrupted else ()
     if ids:
-        changes = {**_RELEASED, **(_CRASHED if release.crashed else {})}
-        # SQLite copies each row that a statement changes, input included, so each saga gets its own statement.
-        change = update(saga).where(saga.c.id == bindparam("row_id")).values(changes)
-        connection.execute(change, [{"row_id": saga_id} for saga_id in ids])
+        update_sagas(connection, ids, {**_RELEASED, **(_CRASHED if release.crashed else {})})
     skipped = release.skipped or len(ids) < len(interrupted)
     if last_ids := {state: page[-1][0] for state, page in pages.items() if len(page) == SLICE}:
         return release._replace(last_ids=last_ids, skipped=skipped)

@@ -18,6 +18,7 @@ from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, re
 from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import expiry, handover, holds, membership, migrate, sizes
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
+from amends_coordinator.ledger.sql.postgresql import frozen_sessions
 from amends_coordinator.ledger.sql.read import dead_letters, older_schema, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
 from amends_coordinator.ledger.sql.read.payloads import INLINE_BYTES, SMALL_SAGA_BYTES, LiveSagas
@@ -277,7 +278,12 @@ class SqlLedger:
 
     async def fence(self, suspect: Member) -> bool:
         access = self._opened()
-        return await access.writer.run_unfenced(lambda connection: membership.fence(connection, access.node, suspect))
+        try:
+            return await access.writer.run_unfenced(partial(membership.fence, node_id=access.node, suspect=suspect))
+        except LedgerUnavailableError:  # The suspect's own session may have locked its row.
+            with suppress(LedgerError):
+                await access.writer.run_unfenced(partial(frozen_sessions.terminate, frozen_s=suspect.lease_s / 2))
+            raise
 
     async def release_orphans(self) -> None:
         await self._opened().release(handover.of_fenced_nodes)

@@ -6,7 +6,23 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import and_, bindparam, case, exists, false, func, or_, select, text, true, update
+from sqlalchemy import (
+    ARRAY,
+    Text,
+    and_,
+    any_,
+    bindparam,
+    case,
+    exists,
+    false,
+    func,
+    literal,
+    or_,
+    select,
+    text,
+    true,
+    update,
+)
 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.saga import FORMAT
@@ -247,3 +263,12 @@ def lock_sagas(connection: Connection, *where: ColumnElement[bool]) -> Sequence[
     """Lock the matching sagas and return their ids. Rows that another session has locked are skipped."""
     chosen = select(saga.c.id).where(*where).with_for_update(key_share=True, skip_locked=True)
     return connection.execute(chosen).scalars().all()
+
+
+def update_sagas(connection: Connection, ids: Sequence[str], changes: Mapping[str, object]) -> None:
+    """Make the same changes to one or more sagas."""
+    change = update(saga).values(dict(changes))
+    if connection.dialect.name == "sqlite":  # It copies each row that one statement changes, input included.
+        connection.execute(change.where(saga.c.id == bindparam("row_id")), [{"row_id": saga_id} for saga_id in ids])
+    else:  # No `executemany`: see `postgresql.pipeline`.
+        connection.execute(change.where(saga.c.id == any_(literal(list(ids), ARRAY(Text())))))

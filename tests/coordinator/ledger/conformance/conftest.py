@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+import psycopg
 import pytest
 import pytest_asyncio
 
@@ -15,6 +16,13 @@ ADAPTERS = ("memory", "sqlite", "postgresql")
 
 def pytest_collectstart(collector):
     collector.add_marker(pytest.mark.repeat_tier("slow"))
+
+
+@pytest.fixture(autouse=True)
+def forbid_pipelines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """L1: a node that froze within one of these would keep its locks, because no server timeout runs there."""
+    monkeypatch.delattr(psycopg.Cursor, "executemany")
+    monkeypatch.delattr(psycopg.Connection, "pipeline")
 
 
 @pytest.fixture(params=ADAPTERS)

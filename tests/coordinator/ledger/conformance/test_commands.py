@@ -16,7 +16,7 @@ from amends_coordinator.ledger.sql.read import dead_letters
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, Write, WriteRefusedError
 from tests.support.ledger.commands import entry, parked, put, retried, write
 from tests.support.ledger.rigs import Rig, opened
-from tests.support.ledger.sagas import NODE, advanced, after, new, saga, stored
+from tests.support.ledger.sagas import NODE, advanced, after, full, new, saga, stored
 
 pytestmark = pytest.mark.conformance
 
@@ -32,6 +32,15 @@ async def test_command_is_stored_with_audit_entry(ledger: Ledger) -> None:
     assert await ledger.load(SAGA) == stored(changed, 3)
     page = await ledger.list_audit_entries(SAGA, limit=10, before=None)
     assert page.entries == (entry("order-1", letter="order-1/reserve/action/1"),)
+
+
+async def test_command_stores_several_intents_and_dead_letters(ledger: Ledger) -> None:
+    value = full("order-1")
+    await ledger.start(new(value))
+    for version in (1, 2):
+        command = Write(saga=value, seen_version=version, intents=value.intents, dead_letters=value.dead_letters)
+        await ledger.append_command(command, entry("order-1", version))
+        assert await ledger.load(SAGA) == stored(value, version + 1)
 
 
 async def test_command_ignores_and_keeps_owner(rig: Rig) -> None:

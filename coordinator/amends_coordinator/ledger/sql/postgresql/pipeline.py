@@ -1,7 +1,8 @@
 """Sends statements through libpq itself: several in one round trip, or a COMMIT whose wait can be cancelled.
 
-psycopg's own `pipeline()` flushes each statement separately. A client that froze before the final Sync message would
-then hold locks in a state that no server timeout covers. Here the last statement's Execute is buffered with the Sync.
+psycopg's own `pipeline()` and `executemany()` flush each statement separately. A client that froze before the final
+Sync message would then hold locks in a state that no server timeout covers, so the ledger uses neither. Here the last
+statement's Execute is buffered with the Sync.
 """
 
 from __future__ import annotations

@@ -183,7 +183,9 @@ def put_dead_letters(
 
 @cached(LRUCache[object, object](2), lock=Lock())
 def _upsert(dialect: SqlDialect, kind: encode.RowKind) -> Insert:
-    return dialect.insert_or_update(kind.table, key=kind.key, changed=kind.changed)
+    """With RETURNING, SQLAlchemy sends many rows per statement instead of `executemany`. See `postgresql.pipeline`."""
+    upsert = dialect.insert_or_update(kind.table, key=kind.key, changed=kind.changed)
+    return upsert.returning(kind.table.c.saga_id) if dialect.shared else upsert
 
 
 def _locked(connection: Connection, saga_id: SagaId) -> RowMapping | None:

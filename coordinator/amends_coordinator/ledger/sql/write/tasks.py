@@ -32,7 +32,7 @@ from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector
 from amends_coordinator.ledger.sql import schema, sizes
 from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
-from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED
+from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED, update_sagas
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.write.commands import put_dead_letter, record_audit
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
@@ -147,18 +147,14 @@ def of_later_formats(connection: Connection) -> dict[SagaId, int]:
 
 
 def set_due_time(connection: Connection, ids: Sequence[SagaId], due_time: Instant | None) -> None:
-    saga = schema.saga
-    rows = [{"row_id": saga_id} for saga_id in ids]
-    connection.execute(update(saga).where(saga.c.id == bindparam("row_id")).values(due_time=due_time), rows)
+    update_sagas(connection, ids, {"due_time": due_time})
 
 
 def reschedule_future(connection: Connection, now: Instant) -> None:
     saga = schema.saga
     future = select(saga.c.id).where(text(schema.ACTIVE), IS_UNOWNED, saga.c.due_time > now, saga.c.updated_time > now)
     if ids := connection.execute(future.with_for_update(key_share=True, skip_locked=True)).scalars().all():
-        queue = case((IS_SUSPECT, saga.c.waits_for), else_="")
-        change = update(saga).where(saga.c.id == bindparam("row_id")).values(due_time=now, waits_for=queue)
-        connection.execute(change, [{"row_id": saga_id} for saga_id in ids])
+        update_sagas(connection, ids, {"due_time": now, "waits_for": case((IS_SUSPECT, saga.c.waits_for), else_="")})
 
 
 def put_definition(

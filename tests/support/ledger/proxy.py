@@ -1,0 +1,67 @@
+"""A TCP proxy in front of PostgreSQL that adds latency, or behaves like a client that froze."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+
+from sqlalchemy.engine import make_url
+
+SYNC = b"S\0\0\0\4"
+"""The protocol message that ends a statement."""
+
+
+class PostgresProxy:
+    """Forwards connections to one server.
+
+    Attributes:
+        url: The database's URL through the proxy.
+        round_trip_s: The latency that it adds.
+        frozen: Set once it has stopped forwarding. It then keeps the server's sockets open.
+    """
+
+    def __init__(self, url):
+        self._target = make_url(url)
+        self.url, self.round_trip_s, self.frozen = "", 0.0, asyncio.Event()
+        self._marker, self._withheld_bytes = None, 0
+        self._tasks, self._writers = [], []
+
+    def freeze_at(self, marker, *, withheld_bytes):
+        """Freeze at the next statement that contains `marker`, and never forward its last `withheld_bytes`."""
+        self._marker, self._withheld_bytes = marker, withheld_bytes
+
+    @classmethod
+    @asynccontextmanager
+    async def running(cls, url):
+        proxy = cls(url)
+        server = await asyncio.start_server(proxy._accept, "127.0.0.1", 0)
+        through = proxy._target.set(host="127.0.0.1", port=server.sockets[0].getsockname()[1])
+        proxy.url = through.render_as_string(hide_password=False)
+        try:
+            yield proxy
+        finally:
+            server.close()
+            proxy.disconnect()
+            await asyncio.gather(*proxy._tasks, return_exceptions=True)
+
+    def disconnect(self):
+        for task in self._tasks:
+            task.cancel()
+        for writer in self._writers:
+            writer.transport.abort()
+
+    async def _accept(self, from_client, to_client):
+        from_server, to_server = await asyncio.open_connection(self._target.host, self._target.port)
+        self._writers += [to_client, to_server]
+        self._tasks.append(asyncio.create_task(self._forward(from_client, to_server, is_request=True)))
+        self._tasks.append(asyncio.create_task(self._forward(from_server, to_client, is_request=False)))
+
+    async def _forward(self, reader, writer, *, is_request):
+        with suppress(ConnectionError):
+            while (data := await reader.read(1 << 20)) and not self.frozen.is_set():
+                if is_request and self._marker is not None and self._marker in data:
+                    data = data[: len(data) - self._withheld_bytes]
+                    self.frozen.set()
+                if is_request:
+                    await asyncio.sleep(self.round_trip_s)
+                writer.write(data)
+        if not self.frozen.is_set():
+            writer.close()
