@@ -83,6 +83,7 @@ class Coordinator:
         self._ledger, self._exports = ledger, exports
         self._ledger_is_open = False
         self._created_time = clock.now()
+        self._background: tuple[asyncio.Task[None], ...] = ()
         cli_address = "" if embedding is None else embedding.cli_address
         self._logs = LogTelemetry(cli_address=cli_address) if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
@@ -165,8 +166,11 @@ class Coordinator:
         return port
 
     async def run(self) -> None:
-        """Run the engine and background tasks until cancelled. Raises `NodeFencedError` if fenced."""
-        background = (
+        """Run the engine until cancelled. Raises `NodeFencedError` if fenced.
+
+        The background tasks continue while the node drains. Its gauges would go stale, and it would keep its slots.
+        """
+        self._background = (
             asyncio.create_task(self._watch_health(), name="watch health"),
             asyncio.create_task(self._declared.run(), name="add declared participants"),
             asyncio.create_task(self._registry.follow(self._settings.sweep_interval_s), name="follow registry"),
@@ -174,15 +178,10 @@ class Coordinator:
             asyncio.create_task(self._report_fenced_peers(), name="report fenced peers"),
             *self._start_export_tasks(),
         )
-        for task in background:
+        for task in self._background:
             task.add_done_callback(_log_failure)
-        try:
-            with untraced():  # instrumentation would replace the `traceparent` of each attempt
-                await self._engine.run()
-        finally:
-            for task in background:
-                task.cancel()
-            await asyncio.gather(*background, return_exceptions=True)
+        with untraced():  # instrumentation would replace the `traceparent` of each attempt
+            await self._engine.run()
 
     async def stop(self, grace_s: float) -> None:
         """Shut down within `grace_s` seconds. Safe after a failed `start`."""
@@ -199,11 +198,18 @@ class Coordinator:
 
     async def abandon(self) -> None:
         """Drop all sagas at once after losing the ledger, and leave the server to the next incarnation."""
+        await self._stop_background()
         await self._server.attach(None)
         await asyncio.gather(self._api.tracker.close(grace_s=0), self._engine.stop(0))
         await self._close()
 
+    async def _stop_background(self) -> None:
+        for task in self._background:
+            task.cancel()
+        await asyncio.gather(*self._background, return_exceptions=True)
+
     async def _close(self) -> None:
+        await self._stop_background()
         await self._participants.close()
         if self._ledger_is_open:
             self._ledger_is_open = False

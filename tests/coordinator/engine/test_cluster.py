@@ -191,6 +191,43 @@ async def test_drain_leaves_no_unknown_outcome(cluster):
 
 
 @in_cluster
+async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
+    """L2: a slow call delays neither a saga whose call ends, nor one that becomes due in the ledger."""
+
+    async def answer(request):
+        return LOST if request.saga_id == "retried" else await takes(58 if request.saga_id == "slow" else 0.7)(request)
+
+    leaving, staying = await cluster.add(answer, idle_unload_s=0), await cluster.add()
+    for saga_id in ("slow", "quick", "retried"):
+        await start(leaving, saga_id)
+    await asyncio.sleep(0.001)
+    stopping = asyncio.create_task(leaving.engine.stop(70))
+    await asyncio.sleep(2)
+    assert [cluster.saga(name).state for name in ("quick", "retried")] == [SagaState.COMMITTED] * 2
+    assert staying.participants.sides("quick") == ["b/action#1"]
+    await asyncio.sleep(50)
+    assert cluster.store.clock() - leaving.engine.last_pass_time <= 10**6, "AmendsSweeperStuck must not fire"
+    assert (stopping.done(), staying.participants.sides("slow")) == (False, [])
+    await stopping
+    await leaving.ledger.close()
+    assert (await staying.end("slow")).saga.state is SagaState.COMMITTED
+    assert staying.participants.sides("slow") == ["b/action#1"]
+
+
+@in_cluster
+async def test_abort_reaches_a_call_at_a_draining_node(cluster):
+    """S10."""
+    leaving, staying = await cluster.add(takes(58)), await cluster.add()
+    await start(leaving)
+    stopping = asyncio.create_task(leaving.engine.stop(70))
+    await asyncio.sleep(2)
+    await staying.engine.commands.abort("s", ACTOR)
+    await asyncio.wait_for(stopping, 7)
+    await leaving.ledger.close()
+    assert (await staying.end("s")).saga.state is SagaState.COMPENSATED
+
+
+@in_cluster
 async def test_only_the_saga_that_crashes_nodes_is_dead_lettered(cluster):
     """L2: the other sagas have calls in flight at each of the first crashes."""
     crashed = asyncio.Event()

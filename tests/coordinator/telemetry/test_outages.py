@@ -25,6 +25,7 @@ from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator.bootstrap import serve
+from amends_coordinator.engine.cluster.sweeper import Sweeper
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.settings import Settings
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput
@@ -308,7 +309,13 @@ async def test_saga_that_crashes_its_nodes(tmp_path):
         assert "AmendsDeadLetterOpen" in await node.alerts("dead_letter_open")
 
 
-async def test_stuck_or_draining_node(tmp_path):
+async def test_stuck_sweeper(tmp_path, monkeypatch):
+    monkeypatch.setattr(Sweeper, "_pause", lambda _: asyncio.Event().wait())
+    async with running(tmp_path) as node:
+        assert "AmendsSweeperStuck" in await node.alerts("sweeper_last_pass_age_seconds")
+
+
+async def test_draining_node_fires_nothing(tmp_path):
     port, stopping, ready = free_port(), asyncio.Event(), []
     settings = QUICK | {"ledger_url": "memory:", "port": 0, "prometheus_port": port, "stop_grace_s": 60}
     serving = asyncio.create_task(serve(Settings.load(**settings), ready=ready.append, stopping=stopping))
@@ -323,10 +330,10 @@ async def test_stuck_or_draining_node(tmp_path):
         await client.start(steps("a", attempt_timeout=timedelta(minutes=1)), INPUT)
         await eventually(lambda: participant.seen, what="a call is in flight")
         stopping.set()
-        series = await observe(port)
+        series = await observe(port, patience_s=20)
         released.set()
         await serving
-    assert "AmendsSweeperStuck" in await fired(tmp_path, series)
+    assert await fired(tmp_path, series) <= {"AmendsLedgerSlow"}
 
 
 async def test_node_waits_for_a_ledger_that_does_not_answer(tmp_path):

@@ -3,6 +3,8 @@
 The sweeper needs no traffic and survives ledger outages. When memory is full, sagas in the ledger go first: new sagas
 queue behind them until a sweep finds the backlog empty. A line with a backlog delays only its own sagas,
 and a lack of memory for large sagas delays only large ones.
+
+While its node drains, the sweeper releases due sagas instead of claiming them, so that none waits for another's call.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from amends_coordinator.ports.ledger.waiting import WaitKind
 from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Awaitable, Callable, Container
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.engine.execution.driver import DriverContext
@@ -81,7 +83,9 @@ class Sweeper:
             self.sweep_soon()
 
     def on_slots_freed(self) -> None:
-        """Sweep early if there is a backlog and enough memory is free."""
+        """Sweep early if the node drains, or if there is a backlog and enough memory is free."""
+        if self.stopped:
+            self.sweep_soon()
         if not self.backlogged:
             return
         pool, most = self._context.memory.small, self._context.settings.max_running_sagas
@@ -112,21 +116,36 @@ class Sweeper:
             NodeFencedError: The node must drop its sagas and restart under a new id.
         """
         while not self.stopped:
-            try:
-                if self._orphan_reports:
-                    await self._recover()
-                await self._notice_commands()
-                await self._supervisor.probation.flush(self._context.ledger)
-                await self._sweep()
-                self.last_pass_time, self.last_pass_failed = self._context.clock.now(), False
-                self._context.uptime.record(self.last_pass_time)
-            except LedgerUnavailableError as error:
-                self.last_pass_failed = True
-                self._context.uptime.record_failure()
-                self._context.telemetry.ledger_unavailable(error)
-            await self._pause()
+            await self._pass(self._sweep)
+            if not self.stopped:  # `drain` may have taken the wake-up
+                await self._pause()
             if self._failure is not None:
                 raise self._failure
+
+    async def drain(self) -> None:
+        """After `stop`, hand sagas over to the other nodes until cancelled or fenced."""
+        while True:
+            await self._pause()
+            await self._pass(self._hand_over)
+
+    async def _pass(self, move_sagas: Callable[[], Awaitable[None]]) -> None:
+        try:
+            if self._orphan_reports:
+                await self._recover()
+            await self._notice_commands()
+            await self._supervisor.probation.flush(self._context.ledger)
+            await move_sagas()
+            self.last_pass_time, self.last_pass_failed = self._context.clock.now(), False
+            self._context.uptime.record(self.last_pass_time)
+        except LedgerUnavailableError as error:
+            self.last_pass_failed = True
+            self._context.uptime.record_failure()
+            self._context.telemetry.ledger_unavailable(error)
+
+    async def _hand_over(self) -> None:
+        ledger, now = self._context.ledger, self._context.clock.now()
+        if ledger.shared and await ledger.release_due(now, limit=CLAIM_BATCH_SIZE) == CLAIM_BATCH_SIZE:
+            self.sweep_soon()
 
     async def _recover(self) -> None:
         ledger, reports = self._context.ledger, self._orphan_reports

@@ -61,6 +61,19 @@ class MemoryClusterStore(MemoryAccess):
         await self._writing()
         self._release(self._crashed_nodes(), crashed=True)
 
+    async def release_due(self, now: Instant, *, limit: int) -> int:
+        node = await self._writing()
+        due = [
+            (record.waits_for is not None, due_time, saga_id)
+            for saga_id, record in self.store.records.items()
+            if record.stored.owner == node and record.is_running and not record.has_call_in_flight
+            if (due_time := record.stored.saga.due_time) is not None and due_time <= now
+        ]
+        for *_, saga_id in sorted(due)[:limit]:
+            record = self.store.records[saga_id]
+            record.stored = replace(record.stored, owner=None, version=record.stored.version + 1)
+        return min(len(due), limit)
+
     async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
         await self._writing()
         for record in filter(None, map(self.store.records.get, ids)):
@@ -74,9 +87,8 @@ class MemoryClusterStore(MemoryAccess):
         if record is None:
             return None
         stored = record.stored
-        in_flight = any(intent.in_flight and not intent.by_client for intent in stored.saga.pending)
         is_movable = stored.owner != node and not record.is_suspect and stored.paused_time is None
-        if is_movable and (self._is_unowned(stored) or not in_flight):
+        if is_movable and (self._is_unowned(stored) or not record.has_call_in_flight):
             record.stored = replace(stored, owner=node, version=stored.version + 1)
         return self._readable(record.stored)
 

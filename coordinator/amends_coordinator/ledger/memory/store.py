@@ -64,6 +64,10 @@ class Record:
         return (saga.due_time is not None or not saga.state.ended) and self.stored.paused_time is None
 
     @property
+    def has_call_in_flight(self) -> bool:
+        return any(intent.in_flight and not intent.by_client for intent in self.stored.saga.pending)
+
+    @property
     def is_interrupted(self) -> bool:
         """Whether the next owner must load the saga at once. See `ClusterStore.release_orphans`."""
         saga = self.stored.saga

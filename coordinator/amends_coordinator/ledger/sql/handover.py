@@ -4,6 +4,8 @@ Only an interrupted or corrupt saga is written: it loses its owner and becomes d
 due time. It counts as unowned once its node is marked as released, and so does a saga that is paused after a restore.
 
 A release reads the node's sagas in pages, newest first. Each page has its own transaction and is idempotent.
+
+A node that drains still has calls in flight, so it cannot be released. It gives up its other sagas as they become due.
 """
 
 from __future__ import annotations
@@ -27,11 +29,11 @@ from sqlalchemy import (
     update,
 )
 
-from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.ids import Instant, NodeId
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import text_to_instant
 from amends_coordinator.ledger.sql.membership import IS_IN_FLIGHT, SLICE, lock_sagas, update_sagas
-from amends_coordinator.ledger.sql.schema import PAUSED_TIME, UNFINISHED, intent, node, saga
+from amends_coordinator.ledger.sql.schema import ACTIVE, PAUSED_TIME, UNFINISHED, intent, node, saga
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
@@ -126,6 +128,17 @@ def release_page(connection: Connection, release: Release) -> Release | None:
     done = update(node).where(node.c.node_id.in_(rows.with_for_update(skip_locked=True)))
     connection.execute(done.values(fenced=True, released=not skipped, slots="{}"))
     return None
+
+
+def release_due(connection: Connection, node_id: NodeId, now: Instant, limit: int) -> int:
+    """Implement `ClusterStore.release_due`. Only the owner starts calls, and its writer is running this task."""
+    due = (text(ACTIVE), saga.c.goes_first.in_([true(), false()]), saga.c.due_time <= now, PAUSED_TIME.is_(None))
+    in_flight = exists().where(intent.c.saga_id == saga.c.id, IS_IN_FLIGHT)
+    idle = select(saga.c.id).where(*due, saga.c.owner == node_id, ~in_flight)
+    first = idle.order_by(saga.c.waits_for != "", saga.c.due_time).limit(limit)
+    if ids := connection.execute(first.with_for_update(key_share=True, skip_locked=True)).scalars().all():
+        update_sagas(connection, ids, {"owner": None, "version": saga.c.version + 1})
+    return len(ids)
 
 
 def _is_owned_by(owners: Sequence[str]) -> ColumnElement[bool]:

@@ -288,6 +288,10 @@ class SqlLedger:
     async def release_orphans(self) -> None:
         await self._opened().release(handover.of_fenced_nodes)
 
+    async def release_due(self, now: Instant, *, limit: int) -> int:
+        access = self._opened()
+        return await access.writer.run(partial(handover.release_due, node_id=access.node, now=now, limit=limit))
+
     async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
         await self._opened().writer.run(lambda connection: membership.clear_crashes(connection, ids))
 

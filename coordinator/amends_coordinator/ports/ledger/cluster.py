@@ -129,6 +129,14 @@ class ClusterStore(Protocol):
         """
         ...
 
+    async def release_due(self, now: Instant, *, limit: int) -> int:
+        """Give up at most `limit` of this node's due sagas that have no call in flight, and return their number.
+
+        Sagas without a `waits_for` go first. Each gets a new version, and keeps its due time and its queue. Locked rows
+        are left to a later call.
+        """
+        ...
+
     async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
         """Reset the crash counts of sagas without changing their versions. Locked rows are skipped."""
         ...

@@ -14,9 +14,9 @@ from amends_coordinator.ports.ledger import (
     SupersededError,
 )
 from amends_coordinator.ports.ledger.cluster import SlotClaim
-from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED
+from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED, from_column
 from tests.support.ledger.rigs import MemoryRig, PostgresRig, opened
-from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
+from tests.support.ledger.sagas import NODE, advanced, after, intent, new, saga, write
 
 pytestmark = pytest.mark.conformance
 
@@ -159,3 +159,24 @@ async def test_heartbeat_overtakes_a_backlog_of_tasks(ledger):
         task.add_done_callback(done.append)
     await asyncio.gather(*tasks)
     assert done[0] is tasks[-1]
+
+
+async def test_draining_node_releases_only_its_due_sagas_without_a_call_in_flight(ledger, peer):
+    """S2, L1: a backlog goes last, so that it does not delay a saga whose call has just ended."""
+
+    def idle(saga_id, due_time):
+        return replace(
+            saga(saga_id, due_time=due_time), intents=(replace(intent("reserve"), next_attempt_time=due_time),)
+        )
+
+    await peer.start(new(idle("foreign", after(1)), owner=PEER))
+    await ledger.start(replace(new(idle("queued", after(1))), waits_for=from_column("shop")))
+    for value in (saga("calling"), idle("due", after(2)), idle("later", after(9))):
+        await ledger.start(new(value))
+    assert await ledger.release_due(after(5), limit=1) == 1
+    assert [each.saga.id for each in await peer.claim(now=after(9), limit=9, held=frozenset({"foreign"}))] == ["due"]
+    assert [await ledger.release_due(after(5), limit=9) for _ in range(2)] == [1, 0]
+    (queued,) = await peer.claim(now=after(9), limit=9, held=frozenset({"foreign", "due"}))
+    assert (queued.saga.id, queued.waits_for) == ("queued", from_column("shop"))
+    with pytest.raises(SupersededError):
+        await ledger.append(write(idle("due", after(3)), 1))

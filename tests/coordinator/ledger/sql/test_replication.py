@@ -177,6 +177,7 @@ CALLS = {
     "clear_crashes": lambda ledger: ledger.clear_crashes([]),
     "reschedule_future": lambda ledger: ledger.reschedule_future(after(9)),
     "release_orphans": lambda ledger: ledger.release_orphans(),
+    "release_due": lambda ledger: ledger.release_due(after(0), limit=1),
     "purge": lambda ledger: ledger.purge(ended_before=after(0), limit=1),
     "find_expired": lambda ledger: ledger.find_expired(written_before=after(0), after=0, limit=1),
     "delete_expired": lambda ledger: ledger.delete_expired([], written_before=after(0)),
