@@ -152,6 +152,34 @@ async def test_database_outage_fences_no_node(cluster, stalls):
     assert cluster.fenced == []
 
 
+@pytest.mark.parametrize("delay_s", [0.01, 0.3, 0.45])
+@in_cluster
+async def test_slow_database_does_not_lengthen_the_lease(cluster, delay_s):
+    """L1, S7: the silence is a whole lease. Its first and last round may add to it, and so does the fence."""
+    nodes = [await cluster.add(lease_ttl_s=3, heartbeat_interval_s=0.6) for _ in range(2)]
+    for node in nodes:
+        node.ledger.delay_s = lambda: delay_s
+    await asyncio.sleep(10)
+    await nodes[0].engine.stop(0)
+    while not cluster.fenced:  # noqa: ASYNC110 - in virtual time
+        await asyncio.sleep(0.01)
+    silent_s = (cluster.store.clock() - cluster.store.nodes["node-0"].heartbeat) / 1e6 - delay_s
+    round_s = 0.3 + 2 * delay_s
+    assert 3 <= silent_s <= 3 + 2 * round_s
+
+
+@pytest.mark.parametrize("delay_s", [0.3, 1, 5])
+@in_cluster
+async def test_slow_database_gets_no_live_node_fenced(cluster, delay_s):
+    """With the longest delay, no node can keep its lease. Fencing them would not help."""
+    jitter = random.Random(0)
+    for _ in range(3):
+        node = await cluster.add(lease_ttl_s=3, heartbeat_interval_s=0.6)
+        node.ledger.delay_s = lambda: delay_s * jitter.uniform(0.5, 1.5)
+    await asyncio.sleep(100 * delay_s)
+    assert cluster.fenced == []
+
+
 @in_cluster
 async def test_each_node_is_judged_by_its_own_lease(cluster):
     await cluster.add(lease_ttl_s=90, heartbeat_interval_s=30)

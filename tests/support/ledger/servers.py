@@ -35,8 +35,8 @@ class FaultyDialect(PostgresqlDialect):
         self.committing: Callable[[Connection], None] | None = None
         self.committed: Callable[[Connection], None] | None = None
 
-    def begin_write(self, connection: Connection) -> None:
-        super().begin_write(connection)
+    def begin_write(self, connection: Connection, *, wait_briefly: bool = False) -> None:
+        super().begin_write(connection, wait_briefly=wait_briefly)
         if self.begun is not None:
             self.begun(connection)
 

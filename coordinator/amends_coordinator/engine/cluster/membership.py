@@ -12,7 +12,8 @@ A node is one start of a coordinator and one row in the ledger. All nodes are eq
 5. A node that finds itself fenced drops its sagas and starts again under a new id.
 
 A database outage silences all nodes alike and must not get any of them fenced. An observer therefore starts over
-after each of its own failures, and a round in which it was stalled counts only as a normal round.
+after each of its own failures, and a round in which it was stalled counts only as a normal round. A round that takes at
+most twice as long as the one before is no stall, so a database that is always slow does not lengthen the lease.
 """
 
 from __future__ import annotations
@@ -31,6 +32,9 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.ports.ledger.cluster import ClusterView
 
+MAX_ROUND_LEASES = 0.4
+"""No round counts for more of a lease. A live node that shares a slow database has three rounds for its heartbeat."""
+
 
 class Membership:
     """One node's heartbeat loop. `on_orphans` is called when a node leaves, and while fenced nodes may own sagas."""
@@ -39,7 +43,7 @@ class Membership:
         self._context = context
         self._on_orphans = on_orphans
         self._next_heartbeat_s = float("-inf")
-        self._observed_s = 0.0
+        self._observed_s = self._round_s = 0.0
         self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
         self.is_oldest = True
         """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
@@ -96,10 +100,13 @@ class Membership:
         context = self._context
         others = [member for member in (await self._read()).members if member.node_id != context.node]
         previous_s, self._observed_s = self._observed_s, context.clock.elapsed_s()
-        watched_s = min(self._observed_s - previous_s, context.settings.heartbeat_interval_s)
-        beats = [(member.node_id, member.heartbeat_time) for member in others]
-        self._silence_s = {beat: self._silence_s.get(beat, -watched_s) + watched_s for beat in beats}
-        for member, beat in zip(others, beats, strict=True):
+        normal_s = max(context.settings.heartbeat_interval_s, 2 * self._round_s)
+        self._round_s = self._observed_s - previous_s
+        known_s, self._silence_s = self._silence_s, {}
+        for member in others:
+            beat = member.node_id, member.heartbeat_time
+            watched_s = min(self._round_s, normal_s, MAX_ROUND_LEASES * member.lease_s)
+            self._silence_s[beat] = known_s[beat] + watched_s if beat in known_s else 0.0
             if self._silence_s[beat] >= member.lease_s:
                 with suppress(LedgerUnavailableError):  # the suspect's row may be locked; the next round tries again
                     if await context.ledger.fence(member):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from sqlalchemy.exc import DBAPIError
@@ -58,10 +59,10 @@ class WriteConnection:
             DataRefusedError: The database rejected the data.
             LockWaitError: A lock wait timed out. `wait_briefly` shortens that timeout.
         """
-        conflicts = 0
+        conflicts, begin = 0, begin or partial(self._dialect.begin_write, wait_briefly=wait_briefly)
         while True:
             try:
-                return self._attempt(work, begin or self._dialect.begin_write, wait_briefly=wait_briefly)
+                return self._attempt(work, begin)
             except DBAPIError as error:
                 conflicts += 1
                 if (
@@ -70,12 +71,10 @@ class WriteConnection:
                 ):
                     raise self._translated(error) from error
 
-    def _attempt(self, work: Callable[[Connection], T], begin: Begin, *, wait_briefly: bool) -> T:
+    def _attempt(self, work: Callable[[Connection], T], begin: Begin) -> T:
         try:
             connection = self._connected()
             begin(connection)
-            if wait_briefly:
-                self._dialect.wait_briefly(connection)
         except Exception:
             self.drop()
             raise

@@ -177,7 +177,8 @@ def put_slots(connection: Connection, node_id: NodeId, slots: Mapping[str, SlotC
 
 
 def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
-    rows = connection.execute(_UNRELEASED).all()
+    query = _UNRELEASED.add_columns(_DATABASE_TIME.label("now")) if dialect.shared else _UNRELEASED
+    rows = connection.execute(query).all()
     members = tuple(
         Member(
             node_id=NodeId(row.node_id),
@@ -188,7 +189,7 @@ def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
         for row in rows
         if not row.fenced
     )
-    now = connection.execute(select(_DATABASE_TIME)).scalar_one() if dialect.shared else None
+    now = rows[-1].now if rows and dialect.shared else None
     return ClusterView(members=members, has_orphans=len(members) < len(rows), time=now)
 
 
