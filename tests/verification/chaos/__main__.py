@@ -48,6 +48,7 @@ async def run(options, data, package):
         findings = await audit(system, load)
     if times_s := system.takeovers_s:
         print(f"takeover: median={statistics.median(times_s):.1f}s max={max(times_s):.1f}s lease={options.lease:g}s")
+        print(f"fencing: median={statistics.median(system.fencings_s):.1f}s kills={len(times_s)}")
     print(f"children: on_killed_nodes={system.interrupted_children}")
     print(f"calls: streamed={system.streamed_count}")
     print("kinds:", _pairs(Counter("driven" if each.saga.runs else "declared" for each in load.evidences)))

@@ -15,19 +15,22 @@ from tests.support.scenarios.processes import Process
 
 BOUND_S = 60
 UNFINISHED = "state NOT IN ('COMMITTED', 'COMPENSATED')"
+IS_CALLING = "id IN (SELECT saga_id FROM intent WHERE state = 'PENDING' AND next_attempt_time IS NULL AND method <> '')"
 
 
 class System:
     """Three nodes, three participants, and a PostgreSQL primary with a synchronous standby.
 
     Attributes:
-        takeovers_s: For each kill, the time until none of the node's sagas was left without a live owner.
+        takeovers_s: For each kill that interrupted calls, the time until live nodes had claimed all of their sagas.
+            A saga that only waits keeps its dead owner until it is due, so it does not count.
+        fencings_s: For each of these kills, the time until the node was fenced.
         interrupted_children: How many unfinished children and handlers the killed nodes owned.
     """
 
     def __init__(self, data, primary, standby, lease_s):
         self.data, self.primary, self.standby = data, primary, standby
-        self.takeovers_s, self.interrupted_children = [], 0
+        self.takeovers_s, self.fencings_s, self.interrupted_children = [], [], 0
         # The standby comes first, so a node must look for the primary.
         self.url = f"postgresql://postgres@127.0.0.1:{standby.port},127.0.0.1:{primary.port}/postgres"
         settings = {
@@ -68,13 +71,17 @@ class System:
         node_id, node = await self._busiest_node(least_children=next(self._least_children))
         killed_s = time.monotonic()
         await node.kill()
-        owned = await self.query(f"SELECT id FROM saga WHERE owner = %s AND {UNFINISHED}", node_id)
-        self.interrupted_children += sum("~" in saga_id for (saga_id,) in owned)
+        owned = await self.query(f"SELECT id, {IS_CALLING} FROM saga WHERE owner = %s AND {UNFINISHED}", node_id)
+        self.interrupted_children += sum("~" in saga_id for saga_id, _ in owned)
+        interrupted = [saga_id for saga_id, is_calling in owned if is_calling]
         async with asyncio.TaskGroup() as group:
             group.create_task(node.start())
+            await self.until("SELECT 1 FROM node WHERE node_id = %s AND fenced", node_id)
+            fenced_s = time.monotonic()
             orphans = f"SELECT 1 FROM saga WHERE id = ANY(%s) AND {UNFINISHED} AND (owner IS NULL OR owner = %s)"
-            await self.until(f"SELECT 1 WHERE NOT EXISTS ({orphans})", [row[0] for row in owned], node_id)
-            if owned:
+            await self.until(f"SELECT 1 WHERE NOT EXISTS ({orphans})", interrupted, node_id)
+            if interrupted:
+                self.fencings_s.append(fenced_s - killed_s)
                 self.takeovers_s.append(time.monotonic() - killed_s)
 
     async def pause_node(self):
