@@ -1,7 +1,6 @@
 # Alerts for Prometheus. Each has a runbook of the same name in docs/guides/alerts.md.
 #
-# Use one `job` per ledger. The oldest node reports the gauges of the whole ledger. Their series overlap when that
-# node changes, so gauges are aggregated with `max` and counters with `sum`.
+# Use one `job` per ledger. The oldest node reports the gauges of the whole ledger.
 #
 # Severity `page` means that sagas are blocked or money may be misplaced. `ticket` can wait until morning.
 # A comment marks each threshold that depends on your settings.
@@ -72,8 +71,31 @@ groups:
       - record: amends:starts:increase5m
         expr: sum by (job) (amends:start_errors:increase5m or amends:saga_started:increase5m)
 
+      # When the oldest node changes, the ledger's gauges overlap or have a gap. These rules join them into one series,
+      # and the alerts use its last value. A gap of 10 minutes has raised AmendsLedgerGaugesMissing or AmendsSilent.
+      - record: amends:saga_running:max
+        expr: max by (job, state) (amends_saga_running)
+
+      - record: amends:dead_letter_open:max
+        expr: max by (job) (amends_dead_letter_open)
+
+      - record: amends:dead_letter_oldest_age_seconds:max
+        expr: max by (job) (amends_dead_letter_oldest_age_seconds)
+
+      - record: amends:saga_compensating_oldest_age_seconds:max
+        expr: max by (job) (amends_saga_compensating_oldest_age_seconds)
+
+      - record: amends:saga_stalled_oldest_age_seconds:max
+        expr: max by (job) (amends_saga_stalled_oldest_age_seconds)
+
+      - record: amends:hold_oldest_age_seconds:max
+        expr: max by (job, scope) (amends_hold_oldest_age_seconds)
+
+      - record: amends:due_lag_seconds:max
+        expr: max by (job) (amends_due_lag_seconds)
+
       - alert: AmendsCompensationFailed
-        expr: max by (job) (amends_saga_running{state="compensation_failed"}) > 0
+        expr: max by (job) (last_over_time(amends:saga_running:max{state="compensation_failed"}[10m])) > 0
         labels:
           severity: page
         annotations:
@@ -82,7 +104,7 @@ groups:
           runbook: docs/guides/alerts.md#amendscompensationfailed
 
       - alert: AmendsDeadLetterOpen
-        expr: max by (job) (amends_dead_letter_open) > 0
+        expr: last_over_time(amends:dead_letter_open:max[10m]) > 0
         labels:
           severity: ticket
         annotations:
@@ -92,7 +114,7 @@ groups:
 
       # Half of the participants' key retention (`older_than` of `barrier.purge`), assumed to be 60 days.
       - alert: AmendsDeadLetterOld
-        expr: max by (job) (amends_dead_letter_oldest_age_seconds) > 30 * 86400
+        expr: last_over_time(amends:dead_letter_oldest_age_seconds:max[10m]) > 30 * 86400
         labels:
           severity: page
         annotations:
@@ -101,7 +123,7 @@ groups:
           runbook: docs/guides/alerts.md#amendsdeadletterold
 
       - alert: AmendsCompensatingForLong
-        expr: max by (job) (amends_saga_compensating_oldest_age_seconds) > 900
+        expr: last_over_time(amends:saga_compensating_oldest_age_seconds:max[10m]) > 900
         labels:
           severity: page
         annotations:
@@ -110,7 +132,7 @@ groups:
           runbook: docs/guides/alerts.md#amendscompensatingforlong
 
       - alert: AmendsSagaStalled
-        expr: max by (job) (amends_saga_stalled_oldest_age_seconds) > 900
+        expr: last_over_time(amends:saga_stalled_oldest_age_seconds:max[10m]) > 900
         for: 1m
         labels:
           severity: page
@@ -124,7 +146,7 @@ groups:
         expr: >-
           sum by (job, method) (amends:call_attempts:increase5m{outcome=~"not_sent|unknown|wiring_fault"}) > 0
           unless on (job, method) amends:call_attempts:increase5m{outcome!~"not_sent|unknown|wiring_fault"} > 0
-          unless on (job) amends_hold_oldest_age_seconds > 0
+          unless on (job) last_over_time(amends:hold_oldest_age_seconds:max[10m]) > 0
         for: 10m
         labels:
           severity: page
@@ -144,7 +166,7 @@ groups:
 
       # Silence the hold alerts for longer maintenance.
       - alert: AmendsEverythingHeld
-        expr: max by (job) (amends_hold_oldest_age_seconds{scope="everything"}) > 900
+        expr: max by (job) (last_over_time(amends:hold_oldest_age_seconds:max{scope="everything"}[10m])) > 900
         labels:
           severity: page
         annotations:
@@ -153,7 +175,7 @@ groups:
           runbook: docs/guides/alerts.md#amendseverythingheld
 
       - alert: AmendsHoldOld
-        expr: max by (job, scope) (amends_hold_oldest_age_seconds{scope!="everything"}) > 1800
+        expr: last_over_time(amends:hold_oldest_age_seconds:max{scope!="everything"}[10m]) > 1800
         labels:
           severity: page
         annotations:
@@ -210,7 +232,7 @@ groups:
           runbook: docs/guides/alerts.md#amendsrequestsrefused
 
       - alert: AmendsDueLag
-        expr: max by (job) (amends_due_lag_seconds) > 30
+        expr: last_over_time(amends:due_lag_seconds:max[10m]) > 30
         for: 1m
         labels:
           severity: page
@@ -281,6 +303,18 @@ groups:
           summary: "{{ $labels.instance }} was fenced from the ledger"
           description: The node lost its lease or the ledger lock. Another incarnation takes over its sagas.
           runbook: docs/guides/alerts.md#amendsnodefenced
+
+      # Three fenced nodes, or five restarts of one. A node without peers has nobody to count its crashes.
+      - alert: AmendsCrashLoop
+        expr: >-
+          sum by (job) (increase(amends_peer_fenced_total[30m])) > 2.5
+          or max by (job) (changes(amends_node_start_time_seconds[30m])) >= 5
+        labels:
+          severity: page
+        annotations:
+          summary: nodes keep crashing or restarting
+          description: Each crash interrupts the node's calls, and its sagas wait until a node adopts them.
+          runbook: docs/guides/alerts.md#amendscrashloop
 
       - alert: AmendsDriverFailed
         expr: sum by (job) (increase(amends_driver_failed_total[15m])) > 0

@@ -441,3 +441,53 @@ tests:
               summary: the oldest node does not report the ledger's gauges
               description: Stalled sagas, dead letters and forgotten holds raise no alert.
               runbook: docs/guides/alerts.md#amendsledgergaugesmissing
+
+  - name: pages stay open while the oldest node restarts, and end with the next node's first good value
+    interval: 15s
+    input_series:
+      - series: amends_saga_running{job="shop", instance="n-1", state="compensation_failed"}
+        values: 2x8 stale
+      - series: amends_saga_running{job="shop", instance="n-2", state="compensation_failed"}
+        values: _x14 2 0 stale
+      - series: amends_due_lag_seconds{job="shop", instance="n-1"}
+        values: 31x8 stale
+      - series: amends_due_lag_seconds{job="shop", instance="n-2"}
+        values: _x14 31 0 stale
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", alertname!="AmendsSilent"}[20m])
+        eval_time: 15m
+        exp_samples:
+          - labels: '{alertname="AmendsCompensationFailed", alertstate="firing", job="shop", severity="page"}'
+            value: 15
+          - labels: '{alertname="AmendsDueLag", alertstate="firing", job="shop", severity="page"}'
+            value: 11
+
+  - name: a crash loop pages with or without a survivor, but two crashes and a rolling restart do not
+    interval: 1m
+    input_series:
+      - series: amends_peer_fenced_total{job="shop", instance="n-1"}
+        values: 0x30 1x4 2x40
+      - series: amends_peer_fenced_total{job="shop", instance="n-2"}
+        values: 0x44 1x30
+      - series: amends_node_start_time_seconds{job="shop", instance="n-1"}
+        values: 1x10 stale 2x60
+      - series: amends_node_start_time_seconds{job="shop", instance="n-2"}
+        values: 1x12 stale 2x60
+      - series: amends_node_start_time_seconds{job="alone", instance="n-1"}
+        values: 1x37 stale 2 stale 3 stale 4 5 stale 6x30
+    alert_rule_test:
+      - alertname: AmendsCrashLoop
+        eval_time: 44m
+      - alertname: AmendsCrashLoop
+        eval_time: 47m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop}
+            exp_annotations:
+              summary: nodes keep crashing or restarting
+              description: Each crash interrupts the node's calls, and its sagas wait until a node adopts them.
+              runbook: docs/guides/alerts.md#amendscrashloop
+          - exp_labels: {severity: page, job: alone}
+            exp_annotations:
+              summary: nodes keep crashing or restarting
+              description: Each crash interrupts the node's calls, and its sagas wait until a node adopts them.
+              runbook: docs/guides/alerts.md#amendscrashloop

@@ -228,7 +228,7 @@ class Coordinator:
         return [asyncio.create_task(self._measure(self._exports), name="measure")]
 
     async def _report_fenced_peers(self) -> None:
-        """Log each node that this one fences, and export the spans that it may have lost."""
+        """Log and count each node that this one fences, and export the spans that it may have lost."""
         traces = None if self._exports is None else self._exports.traces
         if traces is not None:
             for crashed in self._ledger.crashed_nodes:
@@ -236,6 +236,8 @@ class Coordinator:
         while True:
             peer = await self._engine.membership.fenced_peers.get()
             _log.warning(names.PEER_FENCED, **{names.NODE: peer})
+            if self._exports is not None:
+                self._exports.metrics.peer_fenced()
             if traces is not None:
                 await traces.replay(self._ledger, peer, fenced_time=self._clock.now())
 

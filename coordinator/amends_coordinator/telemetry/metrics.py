@@ -104,11 +104,12 @@ class Metrics:
             names.METRIC_LEDGER_UNAVAILABLE, "{pass}", "Sweeps that could not reach the ledger."
         )
         self._fenced = counter(names.METRIC_FENCED, "{node}", "Times this process was fenced from the ledger.")
+        self._peer_fenced = counter(names.METRIC_PEER_FENCED, "{node}", "Dead or silent nodes that this one fenced.")
         self._batch_size = histogram(names.METRIC_BATCH_SIZE, "{decision}", "Decisions per transaction.", BATCH_SIZES)
         self._batch_duration = histogram(
             names.METRIC_BATCH_DURATION, "s", "Duration of a ledger transaction, with commit.", BATCH_BOUNDS_S
         )
-        for alerted in (self._late, self._driver_failed, self._unavailable, self._fenced):
+        for alerted in (self._late, self._driver_failed, self._unavailable, self._fenced, self._peer_fenced):
             alerted.add(0)  # an alert on increase misses a series that starts at 1
         for reason in DeadLetterReason:
             self.letters_opened(reason, 0)
@@ -177,6 +178,9 @@ class Metrics:
     def node_fenced(self) -> None:
         self._fenced.add(1)
 
+    def peer_fenced(self) -> None:
+        self._peer_fenced.add(1)
+
     def batch_written(self, decision_count: int, duration_s: float) -> None:
         """Record a group commit. Called in the ledger's thread."""
         self._batch_size(decision_count, {})
@@ -222,6 +226,7 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
             gauges.due_lag,
         ),
         (names.METRIC_LAST_PASS_AGE, "Time since the last sweep ended.", gauges.last_pass_age),
+        (names.METRIC_START_TIME, "Unix time at which this process started.", lambda: {"": gauges.start_time_s}),
     ):
         gauge(name, "s", description, "", read)
 
@@ -235,6 +240,7 @@ class Gauges:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self.start_time_s = clock.now() / MICROS
         self.certificate_lifetime_used = 0.0
         self._measures: Measures | None = None
         self._holds: Sequence[Hold] = ()

@@ -93,6 +93,16 @@ def test_dashboard_queries_and_prometheus_config_are_valid(tmp_path: Path) -> No
     promtool("check", "config", str(DEPLOY / "prometheus.yaml"))
 
 
+def test_no_alert_clears_while_the_oldest_node_changes() -> None:
+    """An alert that reads a gauge of the ledger directly would clear in the gap between two nodes' series."""
+    records, _, rules = ALERTS.read_text("utf-8").partition("- alert:")
+    bridged = set(re.findall(r"record: amends:(\w+):max", records))
+    of_one_node = {"sweeper_last_pass_age_seconds", "certificate_lifetime_used", "node_start_time_seconds"}
+    gauges = {name for name in re.findall(r"\bamends_(\w+)", rules) if not name.endswith("_total")}
+    assert gauges - of_one_node == {"dead_letter_open"}, "AmendsLedgerGaugesMissing looks for the gap itself"
+    assert set(re.findall(r"last_over_time\(amends:(\w+):max", rules)) == bridged
+
+
 def test_dashboard_tiles_show_only_current_values() -> None:
     """The last value of a range would outlive a dead coordinator."""
     panels = json.loads((DEPLOY / "grafana" / "amends.json").read_text())["panels"]

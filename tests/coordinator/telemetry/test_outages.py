@@ -366,7 +366,7 @@ async def test_first_event_of_every_counter_reaches_the_alerts_and_the_dashboard
         while not value(page := await scrape(scene.metrics_port), "amends_dead_letter_open"):
             await pause()
     unlabelled = {key: amount for key, amount in page.items() if re.fullmatch("amends_.*_total", key[0]) and not key[1]}
-    assert len(unlabelled) == 4  # they start at 0, and have had no event here
+    assert len(unlabelled) == 5  # they start at 0, and have had no event here
     series = as_series(page, f"_x{MINUTES} {{:f}}") | as_series(unlabelled, f"0x{MINUTES - 1} 1")
     queries = [f"({query}) > 0" for query in dashboard_queries() if "rate(" in query or "increase(" in query]
     report = await evaluate(tmp_path, series, queries)

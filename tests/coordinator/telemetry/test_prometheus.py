@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
+import time
+from contextlib import AsyncExitStack
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -11,12 +14,15 @@ import pytest
 
 from amends.v1 import saga_service_pb2
 from amends_coordinator.bootstrap import serve
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.settings import Settings, SettingsError
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.scrape import Samples, scrape, value
+from tests.support.ledger.sagas import NODE, plan_of
+from tests.support.ledger.servers import FaultyDialect
 from tests.support.processes import free_port
 from tests.support.scenarios.coordinator import in_process_coordinator
-from tests.support.scenarios.raw import raw_steps
+from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import pause
 
@@ -39,6 +45,12 @@ async def scrape_until(port: int, condition: Callable[[Samples], bool]) -> Sampl
     while not condition(page := await scrape(port)):
         await pause()
     return page
+
+
+async def join_and_die(url: str) -> None:
+    killed = SqlLedger(FaultyDialect(url))
+    await killed.open(NODE, plans=plan_of, lease_s=0.1)
+    await killed.abandon()
 
 
 @pytest.mark.slow
@@ -85,8 +97,36 @@ async def test_alerted_counters_start_at_zero(tmp_path: Path) -> None:
     port = free_port()
     async with in_process_coordinator(tmp_path, **settings(port)):
         page = await scrape(port)
-        for name in ("node_fenced", "ledger_unavailable", "driver_failed", "call_late_answer"):
+        for name in ("node_fenced", "peer_fenced", "ledger_unavailable", "driver_failed", "call_late_answer"):
             assert page[f"amends_{name}_total", frozenset()] == 0
+
+
+@pytest.mark.slow
+async def test_survivor_counts_a_killed_node(tmp_path: Path, postgres_ledger: str) -> None:
+    port = free_port()
+    async with in_process_coordinator(tmp_path, ledger_url=postgres_ledger, **settings(port)):
+        await join_and_die(postgres_ledger)
+        page = await scrape_until(port, lambda page: value(page, "amends_peer_fenced_total") == 1)
+        assert value(page, "amends_node_fenced_total") == 0
+        assert 0 < time.time() - value(page, "amends_node_start_time_seconds") < 600
+
+
+@pytest.mark.slow
+async def test_draining_node_keeps_its_metrics_current(tmp_path: Path, postgres_ledger: str) -> None:
+    port, node = free_port(), AsyncExitStack()
+    given = {"ledger_url": postgres_ledger, "stop_grace_s": 60, **settings(port)}
+    async with node:
+        async with raw_steps() as participant:
+            coordinator = await node.enter_async_context(in_process_coordinator(tmp_path, **given))
+            participant.plan["a/action"] = [Reply(delay_s=60)]
+            await coordinator.announce("steps", participant.address)
+            await coordinator.client.start(steps("a", attempt_timeout=BOUND), ScenarioInput(amount=1))
+            await scrape_until(port, lambda page: value(page, "amends_participant_in_flight", participant="steps") == 1)
+            stopping = asyncio.create_task(node.aclose())
+            await join_and_die(postgres_ledger)
+            await scrape_until(port, lambda page: value(page, "amends_peer_fenced_total") == 1)
+            await scrape_until(port, lambda page: value(page, "amends_sweeper_last_pass_age_seconds") < 0.2)
+        await stopping
 
 
 async def test_port_in_use_is_reported(tmp_path: Path) -> None:
