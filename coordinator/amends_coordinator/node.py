@@ -106,10 +106,7 @@ class Coordinator:
             tls=security.participant_tls,
             direct={} if embedding is None else embedding.direct_transports,
         )
-        reflection = Reflection(secrets=secrets, payload_limit_bytes=settings.payload_limit_bytes)
-        statics = StaticParticipants(registry=self._registry, describing=reflection)
-        declared = read_participants(settings.participants_file, payload_limit_bytes=settings.payload_limit_bytes)
-        self._declared = DeclaredParticipants(declared, statics=statics, registry=self._registry)
+        statics, self._declared = _static_participants(settings, self._registry, secrets)
         has_embedded_peers = embedding is not None and ledger.shared
         self._engine = Engine(
             ledger=ledger,
@@ -280,6 +277,15 @@ class Coordinator:
                 await self._server.health.update()
             elif loop.time() - passed_s > self._settings.lease_ttl_s:
                 await self._server.health.update(ledger=False, sweeper=False)
+
+
+def _static_participants(
+    settings: Settings, registry: Registry, secrets: Secrets
+) -> tuple[StaticParticipants, DeclaredParticipants]:
+    reflection = Reflection(secrets=secrets, payload_limit_bytes=settings.payload_limit_bytes)
+    statics = StaticParticipants(registry=registry, describing=reflection)
+    declared = read_participants(settings.participants_file, payload_limit_bytes=settings.payload_limit_bytes)
+    return statics, DeclaredParticipants(declared, statics=statics, registry=registry)
 
 
 def _engine_settings(settings: Settings) -> EngineSettings:
