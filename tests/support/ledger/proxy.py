@@ -1,4 +1,4 @@
-"""A TCP proxy in front of PostgreSQL that adds latency, or behaves like a client that froze."""
+"""A TCP proxy in front of PostgreSQL that behaves like a client that froze."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -14,13 +14,12 @@ class PostgresProxy:
 
     Attributes:
         url: The database's URL through the proxy.
-        round_trip_s: The latency that it adds.
         frozen: Set once it has stopped forwarding. It then keeps the server's sockets open.
     """
 
     def __init__(self, url):
         self._target = make_url(url)
-        self.url, self.round_trip_s, self.frozen = "", 0.0, asyncio.Event()
+        self.url, self.frozen = "", asyncio.Event()
         self._marker, self._withheld_bytes = None, 0
         self._tasks, self._writers = [], []
 
@@ -60,8 +59,6 @@ class PostgresProxy:
                 if is_request and self._marker is not None and self._marker in data:
                     data = data[: len(data) - self._withheld_bytes]
                     self.frozen.set()
-                if is_request:
-                    await asyncio.sleep(self.round_trip_s)
                 writer.write(data)
         if not self.frozen.is_set():
             writer.close()

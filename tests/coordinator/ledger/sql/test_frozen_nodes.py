@@ -12,7 +12,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.support.ledger.proxy import SYNC, PostgresProxy
 from tests.support.ledger.sagas import NODE, after, plan_of
 from tests.support.ledger.servers import FaultyDialect, ask, operator
-from tests.support.waiting import pause
+from tests.support.waiting import eventually, pause
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeline]
 
@@ -66,7 +66,9 @@ async def test_fencing_ends_no_session_of_an_operator(postgres_ledger, open_node
     peer = await open_node(postgres_ledger, "peer")
     suspect = (await peer.cluster()).members[0]
     with operator(postgres_ledger, "SELECT FROM node FOR SHARE") as session:
-        await asyncio.sleep(LEASE_S)
+        idle = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND state_change < now() - make_interval(secs => %s)"
+        pid = session.info.backend_pid
+        await eventually(lambda: ask(postgres_ledger, idle, pid, LEASE_S), what="it idles for a lease")
         with pytest.raises(LedgerUnavailableError, match="another database session has locked"):
             await peer.fence(suspect)
         assert session.execute("SELECT 1").fetchall() == [(1,)]
