@@ -65,9 +65,10 @@ def as_series(page: Samples, values: str) -> dict[str, str]:
     """Name each sample as Prometheus would, and format its value with `values`."""
     series: dict[str, str] = {}
     for (name, pairs), value in page.items():
-        labels = ",".join(f"{label}={json.dumps(text)}" for label, text in sorted(pairs))
+        named = {"job": "amends", "instance": "n-1"} | dict(sorted(pairs))  # a collector sets those two itself
+        labels = ",".join(f"{label}={json.dumps(text)}" for label, text in named.items())
         if name.startswith("amends_"):
-            series[f'{name}{{job="amends",instance="n-1",{labels}}}'] = values.format(value)
+            series[f"{name}{{{labels}}}"] = values.format(value)
     return series
 
 

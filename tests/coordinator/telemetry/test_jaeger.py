@@ -17,7 +17,7 @@ import pytest
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc
 from shop.demo.jaeger import PROGRAM, QUIET, STORE
 from tests.coordinator.telemetry.evaluation import as_series, evaluate
-from tests.coordinator.telemetry.queries import ALERTS, DEPLOY, alerts, query_terms
+from tests.coordinator.telemetry.queries import DEPLOY
 from tests.coordinator.telemetry.scenario import NO, run
 from tests.coordinator.telemetry.scrape import scrape
 from tests.support.docs.pages import DOCS, blocks
@@ -112,9 +112,8 @@ async def test_jaeger_stores_the_spans_sent_to_participants(tmp_path: Path) -> N
         assert sides == {("a", "action"), ("b", "action"), ("a", "compensation")}
         assert tag(root, "amends.saga.state") == "COMPENSATED"
 
-        # The alerts must work on the collector's page as they do on the coordinator's own.
-        used = {name for rule in alerts(ALERTS.read_text("utf-8")) for name in query_terms(rule.expression).series}
-        wanted = {name for name, _ in await scrape(own_port) if name in used and name.startswith("amends_")}
+        # Alerts and dashboards must work on the collector's page as they do on the coordinator's own.
+        wanted = {name for name, _ in await scrape(own_port) if name.startswith("amends_")}
         assert "amends_saga_ended_total" in wanted
         async with asyncio.timeout(60):
             while wanted - {name for name, _ in await scrape(ports["metrics"])}:
