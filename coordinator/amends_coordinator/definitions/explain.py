@@ -229,8 +229,9 @@ def _assumption(step: StepPlan) -> str:
         return ""
     can_avoid = not step.at_most_once and step.kind is not StepKind.RETRIABLE
     return (
-        f". Deduplication is assumed for {' and '.join(assumed)}: at a static participant, a retry after an unknown"
-        " outcome marks the saga unproven. Declare it with guarantee=Guarantee.KEY on the step or option"
+        f". Deduplication is assumed for {' and '.join(assumed)}: at a static participant (one that does not register"
+        " itself), a retry after an unknown outcome marks the saga unproven. For such a participant, declare it with"
+        " guarantee=Guarantee.KEY on the step or option"
         f" (amends.v1.step).guarantee on the method{', or use at_most_once' if can_avoid else ''}"
     )
 

@@ -110,7 +110,10 @@ def pack_payload(
         if any(step.name == signal and form_of(step) is Form.SLEEP for step in definition.steps):
             raise CommandError(f"Step {signal!r} is a sleep, which takes no signal.", "It ends when its time is up.")
         if signal not in types:
-            raise CommandError(f"The saga has no signal {signal!r}.", f"Its signals: {', '.join(types) or 'none'}.")
+            hint = f"Its signals: {', '.join(types) or 'none'}."
+            if any(step.action.HasField("saga") for step in definition.steps):
+                hint += " If a child saga waits for it, signal the child. `amends saga list --parent ID` shows its id."
+            raise CommandError(f"The saga has no signal {signal!r}.", hint)
         name, option = types[signal], "--payload"
     try:
         if request_of:

@@ -30,8 +30,9 @@ trip = Saga("trip", input=Trip, timeout=timedelta(minutes=2))
 i = trip.input
 """
 ASSUMED = (
-    "Deduplication is assumed for Pay: at a static participant, a retry after an unknown outcome marks the saga"
-    " unproven. Declare it with guarantee=Guarantee.KEY on the step or option (amends.v1.step).guarantee on the method"
+    "Deduplication is assumed for Pay: at a static participant (one that does not register itself), a retry after an"
+    " unknown outcome marks the saga unproven. For such a participant, declare it with"
+    " guarantee=Guarantee.KEY on the step or option (amends.v1.step).guarantee on the method"
 )
 UNSEALED = (
     "steps[1].guarantee (step pay): Pay has neither a barrier nor a lookup, so an operator must resolve"

@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 
 import amends
 from amends._connection.credentials import Credentials
+from amends._operator.errors import CommandError
 from amends._operator.payloads import pack_payload
 from amends._shared.formats import duration
 from amends._shared.inputs import parse_seconds, parse_toml
@@ -228,6 +229,15 @@ def test_union_prefers_the_member_that_needs_no_rewriting():
 
     assert b"5 min" in packed(Wait="5 min")
     assert packed(limit="5 min") == packed(limit="300s")
+
+
+def test_unknown_signal_points_to_child_sagas_only_if_the_saga_has_one():
+    parent = amends.Saga("parent", input=Order)
+    parent.pivot("child", order(parent.input))
+    for saga in (order, parent):
+        with pytest.raises(CommandError) as refused:
+            pack_payload(saga.definition(), {}, signal="approval")
+        assert ("signal the child" in str(refused.value)) is (saga is parent)
 
 
 def test_type_error_spells_the_field_as_declared():

@@ -84,9 +84,9 @@ def test_long_sleep_is_shown_in_days():
 
 
 @pytest.mark.parametrize("state", [Saga.STATE_RUNNING, Saga.STATE_COMMITTED])
-def test_trace_of_a_running_saga_is_marked_as_not_exported(state):
+def test_trace_of_a_running_saga_is_marked_as_incomplete(state):
     (line,) = show.saga_tree(Saga(state=state, trace_id="ab" * 16)).children
-    assert ("exported when the saga ends" in str(line.label)) is (state == Saga.STATE_RUNNING)
+    assert ("incomplete until the saga ends" in str(line.label)) is (state == Saga.STATE_RUNNING)
 
 
 @pytest.mark.parametrize("is_live", [False, True])

@@ -102,7 +102,7 @@ def resolve(
     ] = "",
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Record the real outcome of a parked call. If the step has a lookup, the coordinator checks it first."""
+    """Record the real outcome of a parked call. Check the service's data first: a resolution cannot be taken back."""
     request = pb.ResolveDeadLetterRequest(
         dead_letter_id=letter,
         resolution=read_enum("RESOLUTION", Resolution.DESCRIPTOR, resolution),

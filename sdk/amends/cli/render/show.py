@@ -105,7 +105,7 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
         tree.add(line)
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
-        note = "  (exported when the saga ends)" if is_active else ""
+        note = "  (incomplete until the saga ends)" if is_active else ""
         tree.add(Text(f"trace: {escape(trace_url.replace('{trace_id}', trace_id) or trace_id)}{note}", QUIET))
     if saga.failed_steps:
         tree.add(Text(f"failed best-effort steps: {escape(some_of(saga.failed_steps, 5))}", BACKWARD))
