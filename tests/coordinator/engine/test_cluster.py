@@ -168,6 +168,26 @@ async def test_slow_database_does_not_lengthen_the_lease(cluster, delay_s):
     assert 3 <= silent_s <= 3 + 2 * round_s
 
 
+@in_cluster
+async def test_takeover_needs_only_a_release_a_claim_and_a_write(cluster):
+    """L1: each further transaction before the call would lengthen a takeover on a slow database."""
+    order = []
+
+    def recorded(name, method):
+        return lambda *args, **options: order.append(name) or method(*args, **options)
+
+    first, second = await cluster.add(takes(60)), await cluster.add()
+    await start(first)
+    first.ledger.is_down, second.ledger.delay_s = True, lambda: 0.4
+    for name in ("release_orphans", "reschedule_future", "claim", "append"):
+        setattr(second.ledger, name, recorded(name, getattr(second.ledger, name)))
+    await asyncio.sleep(3 * LEASE_S)
+    takeover = order[order.index("release_orphans") :]
+    assert takeover[:3] == ["release_orphans", "claim", "append"]
+    assert cluster.saga().state is SagaState.COMMITTED
+    assert "reschedule_future" in takeover
+
+
 @pytest.mark.parametrize("delay_s", [0.3, 1, 5])
 @in_cluster
 async def test_slow_database_gets_no_live_node_fenced(cluster, delay_s):

@@ -46,7 +46,7 @@ class Sweeper:
         self._wake = asyncio.Event()
         self.stopped = False
         self._failure: BaseException | None = None
-        self._orphan_reports = 1
+        self._must_release, self._must_reschedule = False, True
         self._queued_count = 0
         self._queued_large_count = 0
         self._debounce: asyncio.TimerHandle | None = None
@@ -67,7 +67,7 @@ class Sweeper:
 
     def on_orphans(self) -> None:
         """Release and claim the sagas of fenced nodes now."""
-        self._orphan_reports += 1
+        self._must_release = True
         self._wake.set()
 
     def mark_backlog(self) -> None:
@@ -130,9 +130,8 @@ class Sweeper:
 
     async def _pass(self, move_sagas: Callable[[], Awaitable[None]]) -> None:
         try:
-            if self._orphan_reports:
-                await self._recover()
             await self._notice_commands()
+            await self._recover()
             await self._supervisor.probation.flush(self._context.ledger)
             await move_sagas()
             self.last_pass_time, self.last_pass_failed = self._context.clock.now(), False
@@ -148,11 +147,15 @@ class Sweeper:
             self.sweep_soon()
 
     async def _recover(self) -> None:
-        ledger, reports = self._context.ledger, self._orphan_reports
-        if ledger.shared:
-            await ledger.release_orphans()
-        await ledger.reschedule_future(self._context.clock.now())  # the previous owner's clock may have been ahead
-        self._orphan_reports -= reports
+        """Release the sagas of fenced nodes. Rescheduling is rarely needed, so it waits until they are claimed."""
+        if self._must_reschedule:  # the previous owner's clock may have been ahead
+            await self._context.ledger.reschedule_future(self._context.clock.now())
+            self._must_reschedule = False
+        if self._must_release:
+            await self._context.ledger.release_orphans()
+            # `Membership` keeps reporting a fenced node that this release has missed.
+            self._must_release, self._must_reschedule = False, True
+            self._wake.set()
 
     async def _notice_commands(self) -> None:
         """Wake the drivers whose sagas were changed through another node."""

@@ -39,7 +39,7 @@ from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from sqlalchemy import ColumnElement, Connection, Row
+    from sqlalchemy import ColumnElement, Connection, Select
 
 _STATES = sorted(state.value for state in SagaState)
 _other = saga.alias("other").c
@@ -108,15 +108,15 @@ class Release(NamedTuple):
     skipped: bool = False
 
 
-def of_fenced_nodes(connection: Connection) -> Release | None:
-    """Return the release of the nodes that were fenced and may still own sagas, if there are any."""
+def release_orphans(connection: Connection) -> Release | None:
+    """Release the first page of the nodes that were fenced and may still own sagas, and return what is left."""
     owners = connection.execute(select(node.c.node_id).where(node.c.fenced, ~node.c.released)).scalars().all()
-    return Release(owners, crashed=True) if owners else None
+    return release_page(connection, Release(owners, crashed=True)) if owners else None
 
 
 def release_page(connection: Connection, release: Release) -> Release | None:
     """Release a page of each group, and return what is left. The last page fences the nodes."""
-    pages = {state: _page(connection, release.owners, state, last) for state, last in release.last_ids.items()}
+    pages = _read_pages(connection, release)
     interrupted = [saga_id for page in pages.values() for saga_id, is_interrupted in page if is_interrupted]
     ids = lock_sagas(connection, saga.c.id.in_(interrupted), _is_owned_by(release.owners)) if interrupted else ()
     if ids:
@@ -145,13 +145,23 @@ def _is_owned_by(owners: Sequence[str]) -> ColumnElement[bool]:
     return or_(saga.c.owner.in_(owners), _HAS_UNKNOWN_OWNER)
 
 
-def _page(
-    connection: Connection, owners: Sequence[str], state: SagaState | None, last_id: str
-) -> Sequence[Row[str, bool]]:
+def _read_pages(connection: Connection, release: Release) -> dict[SagaState | None, list[tuple[str, bool]]]:
     """Return each saga's id and whether it was interrupted. No time is fetched, because it may be corrupt."""
-    page = select(saga.c.id, _IS_INTERRUPTED).where(_GROUPS[state], _is_owned_by(owners), PAUSED_TIME.is_(None))
+    parts = (_page(release.owners, state, last_id).subquery().select() for state, last_id in release.last_ids.items())
+    rows = union_all(*parts).subquery().c
+    query = select(rows.page, rows.id, rows.is_interrupted).order_by(rows.created_time.desc(), rows.id.desc())
+    pages: dict[SagaState | None, list[tuple[str, bool]]] = {}
+    for state, saga_id, is_interrupted in connection.execute(query):
+        pages.setdefault(SagaState(state) if state else None, []).append((saga_id, is_interrupted))
+    return pages
+
+
+def _page(owners: Sequence[str], state: SagaState | None, last_id: str) -> Select[str, str, bool, Instant]:
+    name = literal(state.value if state else "").label("page")
+    page = select(name, saga.c.id, _IS_INTERRUPTED.label("is_interrupted"), saga.c.created_time)
+    page = page.where(_GROUPS[state], _is_owned_by(owners), PAUSED_TIME.is_(None))
     if last_id:
         last = saga.alias("last")
         created_time = select(last.c.created_time).where(last.c.id == last_id).scalar_subquery()
         page = page.where(tuple_(saga.c.created_time, saga.c.id) < tuple_(created_time, last_id))
-    return connection.execute(page.order_by(saga.c.created_time.desc(), saga.c.id.desc()).limit(SLICE)).all()
+    return page.order_by(saga.c.created_time.desc(), saga.c.id.desc()).limit(SLICE)

@@ -128,12 +128,10 @@ class _Access:
         return self._writer
 
     async def release(self, begin: Callable[[Connection], handover.Release | None], *, whole: bool = True) -> None:
-        """Run a release, or only its first page. Decisions that are already queued commit before that page."""
+        """Run `begin` and, if `whole`, the pages that it leaves. Decisions that are queued commit before those."""
         left = await self.writer.run(begin)
-        while left is not None:
+        while whole and left is not None:
             left = await self.writer.run(partial(handover.release_page, release=left))
-            if not whole:
-                return
 
     async def stop(self) -> None:
         await self.writer.stop()
@@ -211,7 +209,7 @@ class SqlLedger:
         try:
             await self._register(access, lease_s)
             # Heartbeats have not begun, so a node with peers leaves further pages to the sweepers.
-            await access.release(handover.of_fenced_nodes, whole=not self.shared)
+            await access.release(handover.release_orphans, whole=not self.shared)
         except BaseException:
             await access.stop()
             raise
@@ -286,7 +284,7 @@ class SqlLedger:
             raise
 
     async def release_orphans(self) -> None:
-        await self._opened().release(handover.of_fenced_nodes)
+        await self._opened().release(handover.release_orphans)
 
     async def release_due(self, now: Instant, *, limit: int) -> int:
         access = self._opened()

@@ -16,6 +16,7 @@ from sqlalchemy import Connection, event
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql import expiry, handover
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
 from amends_coordinator.ledger.sql.postgresql import pipeline
 from amends_coordinator.ledger.sql.read import list_statements, reads
@@ -56,6 +57,27 @@ async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
     assert preparations <= 1
     assert messages.count(b"ReadyForQuery") - preparations == 2 * batches
     assert 1 <= batches <= 4  # decisions reach the writer in groups of 32
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="psycopg traces the protocol only on Linux")
+async def test_releasing_a_fenced_node_takes_eight_round_trips(postgres_ledger, tmp_path):
+    """L1: a takeover waits for each of them, and heartbeats would run between two transactions."""
+    dead, _ = await open_server(postgres_ledger)
+    await dead.start(new(saga("interrupted")))
+    await dead.abandon()
+    survivor, connections = SqlLedger(dialect := FaultyDialect(postgres_ledger)), []
+    await survivor.open("survivor", plans=plan_of)
+    dialect.committed = lambda connection: connections.append(connection.connection.driver_connection)
+    assert await survivor.fence((await survivor.cluster()).members[0])
+    connections[-1].prepare_threshold = None  # Preparing a statement takes a round trip, once per connection.
+    with (tmp_path / "trace").open("w") as trace:
+        connections[-1].pgconn.trace(trace.fileno())
+        await survivor.release_orphans()
+        connections[-1].pgconn.untrace()
+    released = await survivor.load("interrupted")
+    await survivor.close()
+    assert (released.owner, released.crash_count) == (None, 1)
+    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == 8
 
 
 async def test_a_quiet_node_keeps_its_plans_for_longer(postgres_ledger, monkeypatch):

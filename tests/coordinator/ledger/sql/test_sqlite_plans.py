@@ -135,14 +135,15 @@ def test_releasing_looks_at_active_sagas_only(tmp_path: Path) -> None:
     for state, last_id in product(SagaState, ("", "order-1")):
         release = handover.Release([NODE], crashed=False, last_ids={state: last_id})
         found = plan_for(path, partial(handover.release_page, release=release))
-        assert found.startswith(f"SEARCH saga USING INDEX {'ix_saga_unfinished' if state.ended else 'ix_saga_state'}")
+        assert f"SEARCH saga USING INDEX {'ix_saga_unfinished' if state.ended else 'ix_saga_state'}" in found
         assert ("created_time,id)<" in found, "B-TREE" in found) == (bool(last_id), False)
 
 
 def test_finding_corrupt_states_scans_nothing(tmp_path: Path) -> None:
-    release = handover.Release([NODE], crashed=True, last_ids={None: ""})
+    """The first query reads all groups. It scans only their pages, which are anonymous subqueries."""
+    release = handover.Release([NODE], crashed=True)
     found = plan_for(make_file(tmp_path), partial(handover.release_page, release=release))
-    assert "SCAN" not in found.replace("SCAN node", "")
+    assert "SCAN" not in found.replace("SCAN node", "").replace("SCAN anon_", "")
 
 
 def test_lists_use_an_index_and_sort_nothing(tmp_path: Path) -> None:
