@@ -173,13 +173,34 @@ async def test_set_that_may_select_another_ledger_is_refused(hosted, pooled):
     assert len(calls) == 2
 
 
-@pytest.mark.parametrize(("path", "schema"), [("public", "amends_ledger"), ("tenant", "tenant")])
-async def test_ledger_created_after_a_set_is_found_without_it(hosted, pooled, path, schema):
-    with pooled(f"SET search_path TO {path}") as url:
+async def test_ledger_created_after_a_set_is_found_without_it(hosted, pooled):
+    with pooled("SET search_path TO public") as url:
         await buy(url)
         await buy(url)
     await buy(hosted.url())
-    assert (calls, hosted.ledgers()) == (["default"], [schema])
+    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger"])
+
+
+async def test_ledger_that_a_set_selected_is_refused_without_it(hosted, pooled):
+    """The direct login may be the same application, or a copy that the `connect_query` keeps apart."""
+    with pooled(connect_query="SET search_path TO tenant") as url:
+        await buy(url)
+        with pytest.raises(EmbeddedError, match="in tenant is meant: set AMENDS_LEDGER_SCHEMA"):
+            await buy(hosted.url())
+        await buy(hosted.url("other"))
+        await buy(url)
+    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "tenant"])
+
+
+@pytest.mark.parametrize(("path", "own"), [("DEFAULT", []), (SUPABASE_PATH, ["amends_ledger_billing"])])
+async def test_second_application_gets_the_same_ledger_with_and_without_a_set(hosted, pooled, path, own):
+    hosted.run(f"ALTER ROLE shop SET search_path = {path}")
+    async with amends.embedded(hosted.url("other"), services=[mail], name="mail", settings=QUICK):
+        hosted.run("GRANT other TO shop")
+    with pooled("SET search_path TO public") as url:
+        await buy(url, name="billing")
+    await buy(hosted.url(), name="billing")
+    assert (len(calls), hosted.ledgers()) == (1, ["amends_ledger", *own])
 
 
 async def test_connect_query_keeps_its_ledger_beside_others(hosted, pooled):

@@ -7,7 +7,9 @@ so they cannot have been kept apart by it. Each node records its login in the le
 
 Behind a pooler, a `SET` may have changed the session's path or role. Another client may have left it behind, or the
 pooler may run it on purpose, as PgBouncer's `connect_query` does. PostgreSQL cannot tell which. The lookup then runs
-with and without the `SET`, and refuses if the wrong guess would create a second ledger or join another one.
+with and without the `SET`, and refuses if the wrong guess would create a second ledger or join another one. If only the
+`SET` leads to the ledger, the node also records its login without the `SET`, on a second line. That login then neither
+joins the ledger nor creates one beside it.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 OWN_SCHEMA = "amends_ledger"
 MAX_NAME_BYTES = 63
 
+_BEFORE_SET = "before SET: "
 _DEFAULT_PATH = '"$user", public'
 _SESSION = text("""
 SELECT current_user, current_schema(), setting, source IN ('client', 'session')
@@ -77,7 +80,6 @@ class _History(NamedTuple):
 
     logins: set[str]
     applications: set[Application]
-    is_unused: bool
 
     def is_related(self, application: Application | None) -> bool:
         """Return False for a new name with all new services, which may be a new version or another application."""
@@ -141,12 +143,17 @@ def _undo_set(connection: Connection, session: Session, client: ConnectionInfo) 
 def _choose(view: _View, application: Application | None) -> str:
     if view.on_path or (len(view.matches) == 1 and view.histories[view.matches[0]].is_related(application)):
         return view.matches[0]
-    if view.matches:
+    chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), application)
+    used_after_set = [
+        name
+        for name, each in view.histories.items()
+        if _BEFORE_SET + view.session.login in each.logins and each.is_related(application)
+    ]
+    if unclear := view.matches or ([] if chosen in view.schemas else used_after_set):
         raise LedgerSchemaError(
-            f"the search_path holds no ledger, and it is unclear whether the one in {' or '.join(view.matches)} is "
+            f"the search_path holds no ledger, and it is unclear whether the one in {' or '.join(unclear)} is "
             "meant: set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for another application"
         )
-    chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), application)
     if view.schemas and chosen not in view.schemas:
         _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=view.schemas[:10])
     return chosen
@@ -159,14 +166,19 @@ def _choose_after_set(login: _View, current: _View, application: Application | N
     found = {name: view for view in views for name in view.matches if view.histories[name].is_related(application)}
     if len(found) > 1:
         found = {name: view for name, view in found.items() if view.may_have_used(name)}
+    both_logins = f"{current.session.login}\n{_BEFORE_SET}{login.session.login}"
     for name, view in found.items():
         if len(found) == 1 and (name in current.matches or not selects_schema):
-            # A new ledger records the plain login, so that it is found again when the `SET` is gone.
-            return name, (login if view.histories[name].is_unused else view).session.login
+            return name, login.session.login if view is login else both_logins
     related = {name for view in views for name in view.readable if view.histories[name].is_related(application)}
-    new = _default_schema((current if selects_schema else login).session, login.histories.get(OWN_SCHEMA), application)
-    if not (found or related or new in login.schemas):
-        return new, login.session.login
+    if selects_schema:
+        new = _default_schema(current.session, login.histories.get(OWN_SCHEMA), application)
+        if not (found or related or new in login.schemas):
+            return new, both_logins
+    else:
+        new = _choose(login, application)
+        if not found and related <= {new}:
+            return new, login.session.login
     raise LedgerSchemaError(
         f"a SET has changed this session to role {current.session.role} and search_path {current.session.path}, so it "
         f"is unclear whether the ledger in {' or '.join(sorted({*found, *related} or {new}))} is meant: set "
@@ -180,12 +192,11 @@ def _history(connection: Connection, ledger: Row[Any]) -> _History:
         node = func.to_jsonb(literal_column("node"))  # An older ledger lacks the columns.
         columns = (func.jsonb_extract_path_text(node, name).label(name) for name in ("login", "application"))
         rows = connection.execute(select(*columns).select_from(table("node", schema=ledger.schema)).distinct()).all()
-    logins = {row.login for row in rows if row.login is not None}
+    logins = {each for row in rows if row.login is not None for each in row.login.split("\n")}
     if not logins and ledger.schema == OWN_SCHEMA:
         # Older releases record no login, but created this schema only with the default path.
         logins = {Session(ledger.owner, None, _DEFAULT_PATH, sets_path=False).login}
-    applications = {each for row in rows if (each := Application.from_json(row.application or "null"))}
-    return _History(logins, applications, is_unused=ledger.is_readable and not rows)
+    return _History(logins, {each for row in rows if (each := Application.from_json(row.application or "null"))})
 
 
 def _default_schema(session: Session, own: _History | None, application: Application | None) -> str:
