@@ -140,7 +140,7 @@ check-protos: $(VENV)/.ready ## Lint the protos (buf)
 .PHONY: check-fresh
 check-fresh: $(VENV)/.ready $(PROTO_VENV)/.ready ## Check that generated code and docs are up to date
 	@$(PROTO_VENV)/bin/python tools/generate.py --check
-	@for tool in tools/draw_*.py; do $(RUN)/python $$tool --check || exit 1; done
+	@for tool in tools/draw_*.py; do $(RUN)/python -m tools.$$(basename $$tool .py) --check || exit 1; done
 
 .PHONY: check-tidy
 # The typing examples use mypy's cache, so `make -j check` fills it first.

@@ -21,8 +21,6 @@ from types import ModuleType
 from typing import TypeVar
 from unittest.mock import Mock
 
-import limit_rows
-import sdk_index
 from google.protobuf.empty_pb2 import Empty
 from opentelemetry.metrics import Meter
 from sqlalchemy import Table
@@ -44,6 +42,7 @@ from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from bank.saga import transfer
 from control_flow.trip import trip
 from shop.saga import order
+from tools import limit_rows, sdk_index
 
 CHECKOUT = Path(__file__).resolve().parent.parent
 GO_SQL = CHECKOUT / "participants" / "go" / "amends" / "sql"
@@ -259,7 +258,7 @@ def main() -> int:
         if (new := regenerate(old)) == old:
             continue
         if check:
-            print(f"{page.relative_to(CHECKOUT)} is stale: run tools/draw_tables.py", file=sys.stderr)
+            print(f"{page.relative_to(CHECKOUT)} is stale: run python -m tools.draw_tables", file=sys.stderr)
             status = 1
         else:
             page.write_text(new, "utf-8")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from amends._operator import bulk
-from amends._shared import batching, metadata, waits
+from amends._shared import batching, metadata, step_forms, waits
 from amends._shared.payloads import json as payload_json
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
@@ -70,7 +70,7 @@ ROWS = (
     ),
     ("Entries in all lists, including those of descriptors", f"{counts.MAX_ENTRIES:,}", ""),
     ("Items of a fan-out", f"{plan.MAX_ITEMS:,}", "A list in a response fails the step with `TOO_MANY_ITEMS`"),
-    ("Concurrency of a fan-out", f"{flow.MAX_CONCURRENCY:,}, or {plan.MAX_ITEMS:,} with child sagas", ""),
+    ("Concurrency of a fan-out", f"{step_forms.MAX_CONCURRENCY:,}, or {plan.MAX_ITEMS:,} with child sagas", ""),
     ("Characters in a fan-out's name", f"{flow.LONGEST_FAN_OUT_NAME:,}", ""),
     ("Names in a binding's path", f"{fields.LONGEST_PATH:,}", ""),
     ("List index in a binding", f"{targets.MAX_INDEX:,}", ""),

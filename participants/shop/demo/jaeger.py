@@ -76,7 +76,7 @@ def _start(configuration: str) -> subprocess.Popen[bytes]:
     file = CHECKOUT / "var" / "demo" / "jaeger.yaml"
     file.write_text(configuration, encoding="utf-8")
     with file.with_suffix(".log").open("wb") as log:
-        command = [PROGRAM, "--config", file, *QUIET]
+        command = [str(PROGRAM), "--config", str(file), *QUIET]
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
 
