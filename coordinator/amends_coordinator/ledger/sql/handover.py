@@ -135,8 +135,11 @@ def release_due(connection: Connection, node_id: NodeId, now: Instant, limit: in
     due = (text(ACTIVE), saga.c.goes_first.in_([true(), false()]), saga.c.due_time <= now, PAUSED_TIME.is_(None))
     in_flight = exists().where(intent.c.saga_id == saga.c.id, IS_IN_FLIGHT)
     idle = select(saga.c.id).where(*due, saga.c.owner == node_id, ~in_flight)
-    first = idle.order_by(saga.c.waits_for != "", saga.c.due_time).limit(limit)
-    if ids := connection.execute(first.with_for_update(key_share=True, skip_locked=True)).scalars().all():
+    # This is the order of the index. Any other would sort the whole backlog for each batch, and block the writer.
+    idle = idle.order_by(saga.c.goes_first, saga.c.due_time).with_for_update(key_share=True, skip_locked=True)
+    ids = list(connection.scalars(idle.where(saga.c.waits_for == "").limit(limit)))
+    ids += connection.scalars(idle.where(saga.c.waits_for != "").limit(limit - len(ids)))
+    if ids:
         update_sagas(connection, ids, {"owner": None, "version": saga.c.version + 1})
     return len(ids)
 

@@ -164,6 +164,13 @@ def test_claims_use_the_index_of_due_sagas(postgres_ledger: str) -> None:
         assert re.search(f"using ix_saga_{'(unfinished|due)' if state.ended else '(state|due)'} on saga", found), found
 
 
+def test_draining_node_does_not_sort_its_backlog(postgres_ledger: str) -> None:
+    """L2: the answers of its calls in flight wait behind each batch."""
+    found = explain(postgres_ledger, lambda connection: handover.release_due(connection, NODE, after(1), limit=5))
+    assert "Index Scan using ix_saga_due" in found
+    assert "Sort" not in found
+
+
 def test_retention_uses_its_index(postgres_ledger: str) -> None:
     """L2: recent and purged sagas are not scanned."""
     found = explain(postgres_ledger, lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
