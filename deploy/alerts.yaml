@@ -304,7 +304,7 @@ groups:
           description: The node lost its lease or the ledger lock. Another incarnation takes over its sagas.
           runbook: docs/guides/alerts.md#amendsnodefenced
 
-      # Three fenced nodes, or five restarts of one. A node without peers has nobody to count its crashes.
+      # Three fenced nodes, or five restarts of one. A lone node's counter is 1 after each crash, so it never rises.
       - alert: AmendsCrashLoop
         expr: >-
           sum by (job) (increase(amends_peer_fenced_total[30m])) > 2.5

@@ -227,6 +227,8 @@ class Coordinator:
     async def _report_fenced_peers(self) -> None:
         """Log and count each node that this one fences, and export the spans that it may have lost."""
         traces = None if self._exports is None else self._exports.traces
+        if self._exports is not None and self._ledger.crashed_nodes:  # On SQLite, it fenced its killed predecessor.
+            self._exports.metrics.peer_fenced()
         if traces is not None:
             for crashed in self._ledger.crashed_nodes:
                 await traces.replay(self._ledger, crashed, fenced_time=self._created_time)

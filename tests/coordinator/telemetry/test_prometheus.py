@@ -22,6 +22,7 @@ from tests.support.ledger.sagas import NODE, plan_of
 from tests.support.ledger.servers import FaultyDialect
 from tests.support.processes import free_port
 from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.processes import coordinator as coordinator_process
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import pause
@@ -109,6 +110,18 @@ async def test_survivor_counts_a_killed_node(tmp_path: Path, postgres_ledger: st
         page = await scrape_until(port, lambda page: value(page, "amends_peer_fenced_total") == 1)
         assert value(page, "amends_node_fenced_total") == 0
         assert 0 < time.time() - value(page, "amends_node_start_time_seconds") < 600
+
+
+@pytest.mark.slow
+async def test_lone_node_counts_a_killed_predecessor_but_not_a_stopped_one(tmp_path: Path) -> None:
+    port = free_port()
+    killed = coordinator_process(tmp_path)
+    await killed.start()
+    await killed.kill()
+    for expected_count in (1, 0):
+        async with in_process_coordinator(tmp_path, **settings(port)):
+            page = await scrape_until(port, lambda page: ("amends_dead_letter_open", frozenset()) in page)
+            assert value(page, "amends_peer_fenced_total") == expected_count
 
 
 @pytest.mark.slow
