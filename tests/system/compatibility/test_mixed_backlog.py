@@ -20,8 +20,9 @@ pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 BOUND = timedelta(seconds=60)
 SAGAS_PER_LIMIT = 16
 LIMITS = {
-    # The concurrency keeps part of the backlog queued while the handlers are blocked.
-    "rate": ({"rate": 10, "concurrency": 6}, {}),
+    # While the handlers are blocked, the concurrency keeps part of the line's four sagas in memory queued. The other
+    # node may claim all the rest.
+    "rate": ({"rate": 10, "concurrency": 3}, {}),
     "concurrency": ({"concurrency": 2}, {}),
     "capacity": ({}, {"capacity": 2}),
 }
