@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from amends._inference import syntax
 from amends._inference.code_analysis import reads_last_argument
 
 _REPORTS = frozenset({"critical", "debug", "error", "exception", "inc", "info", "log", "print", "warn", "warning"})
@@ -43,7 +44,7 @@ def may_skip_on_none(function: Callable[..., object], opens_barrier: Callable[[s
 def _parse(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
     try:
         source = inspect.getsource(function)
-        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+        tree = syntax.parse(f"if True:\n{source}" if source[0].isspace() else source)
     except (OSError, TypeError, SyntaxError):
         return None
     found = next((each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)), None)

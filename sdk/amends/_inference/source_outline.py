@@ -8,6 +8,8 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import cast
 
+from amends._inference import syntax
+
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 _IGNORED_FIELDS = frozenset({"annotation", "returns", "type_params", "ctx", "kind"})
 
@@ -30,7 +32,7 @@ def outline_of(function: FunctionType) -> str | None:
 def _parse(source: str) -> tuple[list[_Definition], list[CodeType]]:
     """Return the functions of a module, as syntax trees and as code. Nothing is run."""
     try:
-        tree = ast.parse(source)
+        tree = syntax.parse(source)
         compiled = [compile(source, "<source>", "exec", dont_inherit=True)]
     except (SyntaxError, ValueError):
         return [], []
