@@ -12,6 +12,7 @@ from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from amends_coordinator.ports.ledger import InstanceRow
 from tests.support.participant.attempts import caller_of, compensation, listening
+from tests.support.ports import CLOSED_ADDRESS
 
 
 @dataclass(slots=True)
@@ -105,7 +106,7 @@ async def test_without_its_secret_nothing_is_sent(tmp_path: Path) -> None:
 
 
 async def test_missing_secrets_directory_names_the_setting() -> None:
-    directory = OneStatic(StaticConnection(target="127.0.0.1:1", tls=TlsOptions(), token_file="token"))
+    directory = OneStatic(StaticConnection(target=CLOSED_ADDRESS, tls=TlsOptions(), token_file="token"))
     async with calling(directory) as participants:
         answer = await participants.call(compensation())
     assert (answer.outcome, "AMENDS_SECRETS_DIR" in answer.message) == (Outcome.NOT_SENT, True)

@@ -33,6 +33,7 @@ from scenario.v1 import scenario_pb2
 from tests.coordinator.grpc_api.fake_runner import FakeRunner
 from tests.support.api.samples import SERVICE, ManualClock, errand, scenario_files
 from tests.support.engine.rig import Participants, Telemetry
+from tests.support.ports import CLOSED_ADDRESS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -81,7 +82,7 @@ class Served:
         request = registry_service_pb2.RegisterParticipantRequest(
             name="steps",
             services=[SERVICE],
-            instance=registry_service_pb2.ParticipantInstance(instance_id="i-1", address="127.0.0.1:1", capacity=3),
+            instance=registry_service_pb2.ParticipantInstance(instance_id="i-1", address=CLOSED_ADDRESS, capacity=3),
             descriptors=scenario_files(),
         )
         return await self.registry.RegisterParticipant(request)

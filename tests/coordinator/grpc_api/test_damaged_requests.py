@@ -12,6 +12,7 @@ from amends.v1 import registry_service_pb2, saga_service_pb2
 from tests.coordinator.grpc_api.conftest import start_request
 from tests.support.api.refusals import refusal_of
 from tests.support.api.samples import SERVICE, errand, scenario_files
+from tests.support.ports import CLOSED_ADDRESS
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -34,7 +35,7 @@ def good_requests() -> dict[str, Message]:
         "amends.v1.RegistryService/RegisterParticipant": registry_service_pb2.RegisterParticipantRequest(
             name="steps",
             services=[SERVICE],
-            instance=registry_service_pb2.ParticipantInstance(instance_id="i", address="127.0.0.1:1"),
+            instance=registry_service_pb2.ParticipantInstance(instance_id="i", address=CLOSED_ADDRESS),
             descriptors=scenario_files(),
         ),
     }

@@ -10,6 +10,7 @@ import pytest
 from amends.v1 import registry_service_pb2 as pb
 from tests.support.api.refusals import refused
 from tests.support.api.samples import SERVICE, scenario_files
+from tests.support.ports import CLOSED_ADDRESS
 
 if TYPE_CHECKING:
     from tests.coordinator.grpc_api.conftest import Served
@@ -51,7 +52,7 @@ async def test_static_and_self_registering_participants_cannot_share_a_name(serv
     announcing = pb.RegisterParticipantRequest(
         name="bank",
         services=[SERVICE],
-        instance=pb.ParticipantInstance(instance_id="i-1", address="127.0.0.1:1"),
+        instance=pb.ParticipantInstance(instance_id="i-1", address=CLOSED_ADDRESS),
         descriptors=scenario_files(),
     )
     other = await refused(served.registry.RegisterParticipant(announcing))
@@ -137,7 +138,7 @@ async def test_services_must_be_in_the_descriptors(served: Served) -> None:
 
 
 async def test_unreachable_target_is_reported(served: Served) -> None:
-    request = pb.RegisterParticipantRequest(name="bank", connection=pb.StaticConnection(target="127.0.0.1:1"))
+    request = pb.RegisterParticipantRequest(name="bank", connection=pb.StaticConnection(target=CLOSED_ADDRESS))
     refusal = await refused(served.registry.RegisterParticipant(request))
     assert (refusal.code, refusal.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_NOT_DESCRIBED")
-    assert "127.0.0.1:1 failed the reflection request (UNAVAILABLE: " in refusal.message
+    assert f"{CLOSED_ADDRESS} failed the reflection request (UNAVAILABLE: " in refusal.message

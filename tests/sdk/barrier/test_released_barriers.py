@@ -22,6 +22,7 @@ from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.support.barrier.go_points import SOURCES, built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.release import (
     FIRST_RELEASE,
     FOURTH_RELEASE,
@@ -183,7 +184,7 @@ async def is_early_release(request, scene, database, tmp_path_factory):
     (language, version), folder = request.param, tmp_path_factory.mktemp("participant")
     release = None if version == CURRENT else release_tree(version)
     if language == "go":
-        process = points_process(built(release), database=database, coordinator="127.0.0.1:1", log=folder / "log")
+        process = points_process(built(release), database=database, coordinator=CLOSED_ADDRESS, log=folder / "log")
     else:
         environment = {} if release is None else {"PYTHONPATH": python_path(release)}
         process = Process(["tests.sdk.barrier.points_service", database], environment, folder / "log")

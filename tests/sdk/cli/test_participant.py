@@ -15,6 +15,7 @@ from acme.v1 import charges_pb2
 from amends.cli.app import app
 from amends.v1 import registry_service_pb2 as pb
 from tests.support.api.samples import files_of
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.scenarios.acme import acme
 from tests.support.scenarios.coordinator import announcement
 from tests.support.scenarios.processes import coordinator
@@ -98,7 +99,7 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
     )
     junk.write_text("no descriptors\n")
     for arguments, text in (
-        (("--target", "127.0.0.1:1"), "127.0.0.1:1 failed the reflection request (UNAVAILABLE"),
+        (("--target", CLOSED_ADDRESS), f"{CLOSED_ADDRESS} failed the reflection request (UNAVAILABLE"),
         (("--target", "there"), "connection.target: 'there' is not HOST:PORT"),
         (("--target", "a:1", "--header", "s3cret"), "--header: expected KEY=VALUE"),
         (("--target", "a:1", "--token-file", "t"), "connection.token_file: needs TLS"),
@@ -119,7 +120,7 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
     assert (listed.exit_code, listed.stderr) == (0, "no participants\n")
     file = tmp_path / "acme.binpb"
     file.write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
-    added = await run("add", "acme", "--target", "dns:///localhost:1", "--tls", "--descriptors", str(file))
+    added = await run("add", "acme", "--target", f"dns:///{CLOSED_ADDRESS}", "--tls", "--descriptors", str(file))
     assert (added.exit_code, added.stdout.splitlines()[1:]) == (0, ["  acme.v1.ChargeService"])
     assert "static, over TLS" in (await run("list")).stdout
     by_proto = await run("add", "tills", "--target", "a:1", "--proto", str(proto), "-I", str(tmp_path))

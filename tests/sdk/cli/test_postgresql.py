@@ -15,6 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from amends.cli.app import app
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.postgres import PostgresServer
 from tests.support.processes import spawn
 from tests.support.waiting import eventually_blocking
@@ -91,9 +92,9 @@ def test_serve_does_not_create_tables(postgres_database: str) -> None:
 @pytest.mark.parametrize("command", [["serve", "--port", "0"], ["migrate"]])
 @pytest.mark.slow
 def test_unreachable_database(command: list[str]) -> None:
-    done = amends(*command, "--ledger-url", f"postgresql://ada:{PASSWORD}@127.0.0.1:1/ledger")
+    done = amends(*command, "--ledger-url", f"postgresql://ada:{PASSWORD}@{CLOSED_ADDRESS}/ledger")
     assert (done.returncode, "Traceback" in done.stderr) == (1, False)
-    assert "the ledger at postgresql://127.0.0.1:1/ledger can't be used" in done.stderr
+    assert f"the ledger at postgresql://{CLOSED_ADDRESS}/ledger can't be used" in done.stderr
     assert PASSWORD not in done.stdout + done.stderr
 
 

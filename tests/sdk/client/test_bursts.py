@@ -14,6 +14,7 @@ from amends._client.transport import Timeouts, Transport
 from amends._shared import headers
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.saga_service_pb2 import GetSagaRequest
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.unit
@@ -57,7 +58,7 @@ async def test_an_outage_opens_the_window_for_all_requests():
 @asynccontextmanager
 async def scripted(*replies):
     """Yield a function that makes a call, whose attempts get these replies."""
-    transport, left = Transport("localhost:1", Timeouts(unavailable_s=0, busy_s=60)), iter(replies)
+    transport, left = Transport(CLOSED_ADDRESS, Timeouts(unavailable_s=0, busy_s=60)), iter(replies)
 
     async def rpc(request, **options):
         if isinstance(reply := next(left), Exception):

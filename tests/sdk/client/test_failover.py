@@ -15,6 +15,7 @@ from amends.v1.saga_service_pb2 import GetSagaRequest, WaitSagaRequest
 from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
 from tests.support.client.travel import whole_saga
 from tests.support.participant.registry import Registry, serving_registry
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.processes import free_port
 from tests.support.waiting import eventually
 from typed.v1.typed_pb2 import PlanTrip
@@ -128,7 +129,7 @@ async def test_participant_registers_at_another_node(in_order):
         second = await stack.enter_async_context(serving_registry(dying))
         target = ",".join(f"127.0.0.1:{port}" for port in (first, second, third))
         services = ["typed.v1.TravelService"]
-        async with Announcer("travel", coordinator=target, address="127.0.0.1:1", services=services) as announcer:
+        async with Announcer("travel", coordinator=target, address=CLOSED_ADDRESS, services=services) as announcer:
             await announcer.announced()
             await stack.aclose()
             await eventually(lambda: not healthy.registered.empty(), what="the third node has the registration")

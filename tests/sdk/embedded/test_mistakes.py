@@ -20,6 +20,7 @@ from amends._embedded.sockets import NodeSockets
 from amends_coordinator.ledger.sql.sqlite.dialect import FileLock
 from tests.sdk.embedded.shop import SERVICES, Order, announce, buy, files_in, notify, pay
 from tests.support.django_app import django_database, in_thread
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.telemetry.receiver import receiver
 from tests.support.waiting import eventually
 
@@ -171,7 +172,7 @@ def test_eventlet_is_refused_at_once(monkeypatch):
     """eventlet is not a test dependency, so a stand-in answers as its patcher does."""
     monkeypatch.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched={"thread"}.__contains__))
     with pytest.raises(amends.UnsupportedRuntimeError, match="without eventlet"):
-        amends.SyncSagaClient("localhost:1").get("x")
+        amends.SyncSagaClient(CLOSED_ADDRESS).get("x")
 
 
 async def test_workers_of_one_host_export_metrics_under_different_names(url):
@@ -196,7 +197,7 @@ async def test_restart_exports_no_span_again(url):
 
 def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
     monkeypatch.setenv("OTEL_METRICS_EXPORTER", "prometheus,console")
-    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://localhost:1")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://{CLOSED_ADDRESS}")
     assert not node.identify(url, {})[0].telemetry().enabled
     config = node.identify(url, {"otlp_endpoint": "http://localhost:2"})[0].telemetry()
     assert (config.otlp_metrics.endpoint, config.prometheus_port, config.console_metrics) == (

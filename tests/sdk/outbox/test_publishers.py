@@ -18,6 +18,7 @@ from amends.outbox.nats import NatsPublisher
 from tests.sdk.outbox.brokers import Broker, MemoryBroker, NatsBroker
 from tests.sdk.outbox.rigs import QUICK, Rig, payload_text
 from tests.support.nats import NOT_TESTED, NatsServer, find_server
+from tests.support.ports import CLOSED_ADDRESS
 
 pytestmark = pytest.mark.conformance
 
@@ -141,7 +142,7 @@ async def test_nats_takes_an_event_that_just_fits(nats_broker: NatsBroker) -> No
 
 
 async def test_unreachable_nats_raises_unavailable() -> None:
-    async with NatsPublisher("nats://127.0.0.1:1") as publisher:
+    async with NatsPublisher(f"nats://{CLOSED_ADDRESS}") as publisher:
         with pytest.raises(PublisherUnavailableError, match="Cannot connect to NATS"):
             await publisher.publish(event(1))
 

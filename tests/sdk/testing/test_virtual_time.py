@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import socket
 import threading
 import time
@@ -148,10 +149,13 @@ def test_stuck_task_is_reported_with_its_location() -> None:
     async def main() -> None:
         await asyncio.create_task(never_ends(), name="the handler")
 
-    with pytest.raises(
-        StuckError, match=r"(?s)0\.05 real seconds.*the handler: .*test_virtual_time\.py:\d+ in never_ends"
-    ):
-        run(main, patience_s=0.05)
+    # On a busy machine, a short patience can end before the handler has begun.
+    for patience_s in (0.05, 1, 20):
+        with pytest.raises(StuckError, match=f"{patience_s} real seconds") as stuck:
+            run(main, patience_s=patience_s)
+        if place := re.search(r"the handler: .*test_virtual_time\.py:\d+ in never_ends", str(stuck.value), re.DOTALL):
+            break
+    assert place, stuck.value
 
 
 def test_stuck_cleanup_does_not_hide_the_first_error() -> None:

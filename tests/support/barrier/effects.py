@@ -29,9 +29,10 @@ from shop.payments.v1.payments_pb2 import (
 )
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceServicer, PaymentsServiceStub
 from tests.support.engines import closed, outside_engine, skip_fsync
+from tests.support.ports import CLOSED_ADDRESS
 
 # A participant serves even while its coordinator is unreachable.
-NO_COORDINATOR = "127.0.0.1:1"
+NO_COORDINATOR = CLOSED_ADDRESS
 CALL_TIMEOUT_S = 20.0
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Awaitable[Any]]  # Any: the handlers don't look at it

@@ -22,12 +22,13 @@ from sqlalchemy.orm import Session, sessionmaker
 from amends import ParticipantServer, barrier, current_step
 from amends_coordinator.calls.call_stream import CallStream, unary_call
 from tests.support.engines import closed, outside_engine, skip_fsync
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.waiting import eventually
 from timeline.v1 import timeline_pb2 as pb
 from timeline.v1.timeline_pb2_grpc import BarrierServiceServicer
 
 SERVICE = "timeline.v1.BarrierService"
-NO_COORDINATOR = "127.0.0.1:1"
+NO_COORDINATOR = CLOSED_ADDRESS
 
 WORK = MetaData()
 EFFECTS = Table("effect", WORK, Column("id", Integer, primary_key=True), Column("name", Text, nullable=False))

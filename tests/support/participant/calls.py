@@ -8,12 +8,13 @@ import grpc
 
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer
+from tests.support.ports import CLOSED_ADDRESS
 
 SERVICE = "shop.inventory.v1.InventoryService"
 RESERVE = f"{SERVICE}/Reserve"
 
 # A participant serves even while its coordinator is unreachable.
-NO_COORDINATOR = "127.0.0.1:1"
+NO_COORDINATOR = CLOSED_ADDRESS
 
 ReserveContext = grpc.aio.ServicerContext[ReserveRequest, Awaitable[ReserveResponse]]
 Behaviour = Callable[[ReserveRequest, ReserveContext], Awaitable[ReserveResponse]]

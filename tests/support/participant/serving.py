@@ -12,9 +12,10 @@ from amends import key_uuid
 from hosting.holds import ReplyHold
 from hosting.serving import HostConfig, Service, hosted
 from shop.process import SERVICES
+from tests.support.ports import CLOSED_ADDRESS
 
 # Nothing listens there; a participant serves all the same while it looks for its coordinator.
-NO_COORDINATOR = "127.0.0.1:1"
+NO_COORDINATOR = CLOSED_ADDRESS
 
 
 @asynccontextmanager

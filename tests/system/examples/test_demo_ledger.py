@@ -14,6 +14,7 @@ from amends_coordinator.ledger.sql.schema import metadata
 from amends_coordinator.ledger.sql.urls import parse
 from shop.demo.errors import DemoFailedError
 from shop.demo.ledger import QUERIES, DemoLedger, chosen_ledger, file_ledger
+from tests.support.ports import CLOSED_ADDRESS
 
 
 @pytest.fixture
@@ -61,11 +62,11 @@ def test_another_ledger_is_left_alone(tmp_path: Path, postgres_ledger: str, monk
     assert upgraded(postgres_ledger) == ["public"]
 
 
-@pytest.mark.parametrize("named", ["nonsense", "mysql://ada:s3cret@host/x", "postgresql://ada:s3cret@127.0.0.1:1/x"])
+@pytest.mark.parametrize("named", ["nonsense", "mysql://ada:s3cret@host/x", "postgresql://ada:s3cret@{address}/x"])
 def test_unusable_ledger_url_is_explained_without_password(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str
 ) -> None:
-    monkeypatch.setenv("LEDGER_URL", named)
+    monkeypatch.setenv("LEDGER_URL", named.format(address=CLOSED_ADDRESS))
     with pytest.raises(DemoFailedError, match="LEDGER_URL") as caught, chosen_ledger(tmp_path, keep=False):
         pass
     assert "s3cret" not in str(caught.value)

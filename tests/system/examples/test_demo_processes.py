@@ -10,6 +10,7 @@ import pytest
 from shop.demo.errors import DemoFailedError
 from shop.demo.processes import start_child, stop_children
 from shop.demo.stage import fresh_stage
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.waiting import eventually_blocking
 
 
@@ -26,7 +27,7 @@ def test_early_exit_is_reported_with_code_and_output(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_running_process_is_stopped(tmp_path: Path) -> None:
-    options = ["shop.process", "inventory", "--coordinator", "127.0.0.1:1", "--data", str(tmp_path)]
+    options = ["shop.process", "inventory", "--coordinator", CLOSED_ADDRESS, "--data", str(tmp_path)]
     child = start_child("inventory", options, log=tmp_path / "inventory.log", environment=os.environ)
     try:
         eventually_blocking((tmp_path / "inventory.db").exists, what="the service has opened its database", bound_s=30)

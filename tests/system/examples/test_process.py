@@ -28,6 +28,7 @@ from shop.demo.snapshot import query, read_calls
 from shop.inventory.v1.inventory_pb2 import ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.support.participant.serving import as_step
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.processes import spawn
 from tests.support.waiting import eventually
 
@@ -128,7 +129,7 @@ def test_invalid_hold_option_is_explained(tmp_path: Path) -> None:
         "shop.process",
         "inventory",
         "--coordinator",
-        "127.0.0.1:1",
+        CLOSED_ADDRESS,
         "--data",
         str(tmp_path),
     ]

@@ -12,6 +12,7 @@ from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.settings import SettingsError
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.samples import files_of
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.scenarios.acme import BOUND, acme, charging
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.waiting import pause
@@ -44,15 +45,15 @@ async def test_unreachable_participant_does_not_block_startup(tmp_path: Path) ->
         handle = await coordinator.client.start(charging("paid", "good"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
     await company.process.stop()
-    async with in_process_coordinator(tmp_path, participants_file=declare(tmp_path, "127.0.0.1:1")) as coordinator:
-        assert await targets(coordinator) == {"acme": "127.0.0.1:1"}
+    async with in_process_coordinator(tmp_path, participants_file=declare(tmp_path, CLOSED_ADDRESS)) as coordinator:
+        assert await targets(coordinator) == {"acme": CLOSED_ADDRESS}
 
 
 async def test_descriptor_file_registers_participant_at_startup(tmp_path: Path) -> None:
     (tmp_path / "acme.binpb").write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
-    file = declare(tmp_path, "127.0.0.1:1", 'descriptors = "acme.binpb"')
+    file = declare(tmp_path, CLOSED_ADDRESS, 'descriptors = "acme.binpb"')
     async with in_process_coordinator(tmp_path, participants_file=file) as coordinator:
-        assert await targets(coordinator) == {"acme": "127.0.0.1:1"}
+        assert await targets(coordinator) == {"acme": CLOSED_ADDRESS}
 
 
 async def test_invalid_file_prevents_startup(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from amends import Retry, Saga
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.scenarios.coordinator import InProcessCoordinator, announcement, in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
@@ -34,7 +35,6 @@ ROOM = 200
 SHARE = ROOM // 2
 HEAD = SHARE // 5
 OTHERS = 60
-CLOSED_ADDRESS = "127.0.0.1:1"
 STARTS_AT_ONCE = 32
 GROWTH_MIB = 64
 LEASE_S = 600

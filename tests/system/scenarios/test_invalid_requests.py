@@ -17,6 +17,7 @@ from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.refusals import Refusal, refusal_of, refused
 from tests.support.api.samples import SERVICE, errand, scenario_files
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.shared import SharedCoordinators, on_module_loop
 from tests.support.waiting import pause
@@ -212,7 +213,7 @@ def announcement(**fields: object) -> registry_service_pb2.RegisterParticipantRe
     given: dict[str, Any] = {
         "name": "steps",
         "services": [SERVICE],
-        "instance": registry_service_pb2.ParticipantInstance(instance_id="i", address="127.0.0.1:1"),
+        "instance": registry_service_pb2.ParticipantInstance(instance_id="i", address=CLOSED_ADDRESS),
         "descriptors": scenario_files(),
         **fields,
     }

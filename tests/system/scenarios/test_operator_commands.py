@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -183,7 +184,8 @@ async def test_an_unknown_action_that_happened_is_compensated(on_each_database: 
 @pytest.mark.timeline
 async def test_second_operator_finds_dead_letter_closed(on_each_database: Borrow) -> None:
     plan = {"b": [NO], "undo_a": [NO, NO, Reply()]}
-    async with begun(on_each_database(), saga_of("CC"), plan) as (operator, steps):
+    two_refusals = replace(SHORT, total_timeout=LONG.total_timeout)  # On a busy machine, `SHORT` can end after one.
+    async with begun(on_each_database(), saga_of("CC", retry=two_refusals), plan) as (operator, steps):
         letter = await operator.open_letter("a", "compensation")
         await operator.retry(letter)
         assert await operator.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "DEAD_LETTER_CLOSED")

@@ -11,6 +11,7 @@ from google.protobuf.json_format import MessageToJson
 from amends.v1 import registry_service_pb2, saga_service_pb2
 from tests.coordinator.grpc_api.grpcurl.clients import by_buf, by_grpcurl, methods_by_buf, run
 from tests.coordinator.grpc_api.grpcurl.odd_types import AS_BYTES, INVALID_UTF8, NOWHERE, SHOWN, odd, odd_definition
+from tests.support.ports import CLOSED_ADDRESS
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ async def test_payloads_stay_readable_across_participant_changes_and_restarts(gr
     async with in_process_coordinator(tmp_path) as coordinator:
         await start_odd_sagas(coordinator, {"plain": odd(SHOWN["plain"])})
         await look(coordinator)
-        await coordinator.announce("steps", "127.0.0.1:1")
+        await coordinator.announce("steps", CLOSED_ADDRESS)
         await look(coordinator)
         await coordinator.withdraw("steps")
         await look(coordinator)
@@ -107,7 +108,7 @@ def team_files(number: int) -> FileDescriptorSet:
 
 
 def team(number: int) -> registry_service_pb2.RegisterParticipantRequest:
-    instance = registry_service_pb2.ParticipantInstance(instance_id="i-1", address="127.0.0.1:1")
+    instance = registry_service_pb2.ParticipantInstance(instance_id="i-1", address=CLOSED_ADDRESS)
     return registry_service_pb2.RegisterParticipantRequest(
         name=f"team-{number}",
         services=[f"team_{number}.v1.WorkService"],

@@ -14,6 +14,7 @@ from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
 from tests.support.ledger.sagas import NODE, plan_of
 from tests.support.ledger.servers import ask
+from tests.support.ports import CLOSED_PORT
 from tests.support.postgres import PostgresServer
 
 SHAPES: tuple[LiteralString, ...] = (
@@ -110,13 +111,14 @@ async def test_non_utf8_database_is_refused(postgres: PostgresServer) -> None:
 @pytest.mark.parametrize(
     "url",
     [
-        "postgresql://ada:s3cret@127.0.0.1:1/ledger",
-        "postgresql://ada@127.0.0.1:1/ledger?password=s3cret",
-        "postgresql://ada:s3cret@127.0.0.1:1/ledger?nonsense=s3cret",
-        "postgresql://ada:s3cret@/ledger?host=127.0.0.1&port=1",
+        "postgresql://ada:s3cret@127.0.0.1:{port}/ledger",
+        "postgresql://ada@127.0.0.1:{port}/ledger?password=s3cret",
+        "postgresql://ada:s3cret@127.0.0.1:{port}/ledger?nonsense=s3cret",
+        "postgresql://ada:s3cret@/ledger?host=127.0.0.1&port={port}",
     ],
 )
 async def test_no_error_shows_the_password(url: str) -> None:
+    url = url.format(port=CLOSED_PORT)
     for reported in (await refusal(url, LedgerUnavailableError), _migration_refused(url)):
         assert "127.0.0.1" in reported
         assert "s3cret" not in reported
