@@ -268,6 +268,32 @@ def test_reservation_holds_one_place_per_participant_until_released() -> None:
     assert (quotas.saga_count, quotas.lack(bank, 0), quotas.lack(shop, 0)) == (0, "", "")
 
 
+def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends() -> None:
+    """L1, S13: either saga would fit alone, so one claim loads both."""
+    memory, size_bytes = MemoryBudget(15_000), 3_200
+    quotas = Quotas(EngineSettings(sweep_interval_s=3_600), SystemClock(), memory)
+    lines = key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
+
+    def load(place: QuotaKey):
+        share, reservation = memory.add(size_bytes), QuotaReservation(quotas)
+        reservation.resize(size_bytes)
+        reservation.add(place)
+        return share, reservation
+
+    _, calling = load(key("bank"))
+    for line in lines:
+        quotas.add_to_backlog(line, 1, size_bytes)
+    assert quotas.begin_claim() == dict.fromkeys(lines, 1)
+    loaded = {line: load(line) for line in lines}
+    assert [reservation.admitted({line: 1}) for line, (_, reservation) in loaded.items()] == [(), ()]
+    for share, reservation in loaded.values():
+        reservation.move(())
+        memory.remove(share)
+    assert quotas.begin_claim() == dict.fromkeys(lines, 0)
+    calling.move(())
+    assert quotas.begin_claim() == dict.fromkeys(lines, 1)
+
+
 def test_backlog_stays_for_a_saga_queued_during_a_claim() -> None:
     """L1."""
     backlogs, line, other = Backlogs(SystemClock()), key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
