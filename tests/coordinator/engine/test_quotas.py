@@ -289,9 +289,13 @@ def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends(
     for share, reservation in loaded.values():
         reservation.move(())
         memory.remove(share)
-    assert quotas.begin_claim() == dict.fromkeys(lines, 0)
+    share, unrelated = load(key("shop"))
+    unrelated.move(())
+    memory.remove(share)
+    quotas.add_to_backlog(healthy := key("shop", "s.Shop/Sell"), 1, size_bytes)
+    assert quotas.begin_claim() == {**dict.fromkeys(lines, 0), healthy: 1}
     calling.move(())
-    assert quotas.begin_claim() == dict.fromkeys(lines, 1)
+    assert quotas.begin_claim() == dict.fromkeys((*lines, healthy), 1)
 
 
 def test_backlog_stays_for_a_saga_queued_during_a_claim() -> None:
