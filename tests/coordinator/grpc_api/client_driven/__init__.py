@@ -1,1 +1,0 @@
-"""The client-driven RPCs, without the SDK."""

@@ -1,0 +1,1 @@
+"""Whole sagas on a real coordinator, with one folder per subject."""

@@ -1,0 +1,1 @@
+"""Aborts and saga timeouts, at each point of a saga."""

@@ -1,0 +1,1 @@
+"""Client-driven sagas, from the SDK and the RPCs to the engine."""

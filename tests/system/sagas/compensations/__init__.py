@@ -1,0 +1,1 @@
+"""The order, failures and targets of compensations."""

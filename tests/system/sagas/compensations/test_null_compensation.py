@@ -1,0 +1,61 @@
+"""A compensation arrives twice before its action."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import grpc
+import pytest
+
+from amends.v1 import saga_pb2
+from tests.support.timelines.network import Fate
+from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, SHORT, Promise, Timeline, timeline
+from tests.system.sagas.barred import BARRED, barred
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.support.barrier.stage import Rig
+
+pytestmark = [pytest.mark.scenario, pytest.mark.parametrize("rig", BARRED, indirect=True)]
+
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
+OK, REFUSED = grpc.StatusCode.OK, grpc.StatusCode.FAILED_PRECONDITION
+
+
+def undone_by(promise: Promise) -> Timeline:
+    """A step that is undone by its own participant, or by another one."""
+    saga = timeline("f04")
+    step = saga.step("b", GUARDED.do(name="b"), timeout=ATTEMPT, retry=SHORT)
+    step.compensated_by(promise.undo(name="b"), by_key=promise is KEYED)
+    return saga
+
+
+@pytest.mark.slow
+async def test_compensation_is_null_at_same_participant(rig: Rig, tmp_path: Path) -> None:
+    """S4: no handler runs, and the result is proven."""
+    async with barred(rig, tmp_path) as scene:
+        scene.network.does("b/action", Fate.LATE)
+        scene.network.does("b/compensation", Fate.DOUBLED)
+        saga = await scene.wait_at_rest(undone_by(GUARDED))
+        assert (saga.state, saga.unproven) == (COMPENSATED, False)
+        assert await scene.network.deliver("b/compensation") == [OK]
+        assert set(await scene.network.deliver("b/action")) == {REFUSED}
+        assert scene.network.targets["b/compensation"] == {"same"}
+        (undo,) = (row for row in saga.intents if row.direction == saga_pb2.DIRECTION_COMPENSATION)
+        assert (undo.state, undo.attempt_count) == (saga_pb2.Intent.STATE_SUCCEEDED, 1)
+        assert scene.ran == []
+        assert rig.effects() == []
+
+
+@pytest.mark.slow
+async def test_compensation_runs_once_at_other_participant(rig: Rig, tmp_path: Path) -> None:
+    """S4: that participant cannot know whether the action ran, so the saga is unproven."""
+    async with barred(rig, tmp_path) as scene:
+        scene.network.does("b/action", Fate.LATE)
+        scene.network.does("b/compensation", Fate.DOUBLED)
+        saga = await scene.wait_at_rest(undone_by(KEYED))
+        assert (saga.state, saga.unproven) == (COMPENSATED, True)
+        assert await scene.network.deliver("b/compensation") == [OK]
+        assert scene.network.targets["b/compensation"] == {"other"}
+        assert scene.ran == ["b/compensation"]

@@ -1,0 +1,1 @@
+"""Coordinators and participants that are killed, paused or stopped."""

@@ -1,0 +1,1 @@
+"""Ledger databases that restart, fail over, hold locks or contain corrupt rows."""

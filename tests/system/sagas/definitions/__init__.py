@@ -1,0 +1,1 @@
+"""Registration of definitions, and new versions while sagas run."""

@@ -1,0 +1,1 @@
+"""Operator commands and watches, over gRPC and through the CLI."""

@@ -1,0 +1,1 @@
+"""How the coordinator finds, selects and reaches a participant."""

@@ -1,0 +1,1 @@
+"""Invalid, repeated, conflicting and large client requests."""

@@ -1,0 +1,1 @@
+"""Which responses are retried, for how long, and with which key."""

@@ -1,0 +1,111 @@
+"""A dead letter is retried after the participant purged its keys."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
+
+import grpc
+import pytest
+
+from amends.v1 import saga_pb2
+from tests.support.scenarios.operator_client import intent_of
+from tests.support.timelines.network import Fate
+from tests.support.timelines.participant import MISSING, REFUSE
+from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, SHORT, Timeline, timeline, undoable
+from tests.support.timelines.stage import staged
+from tests.support.waiting import eventually
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.timeline
+
+WINDOW = timedelta(milliseconds=600)
+"""The idempotency window, longer than the retry budgets."""
+
+EXPIRED = (grpc.StatusCode.FAILED_PRECONDITION, "KEY_EXPIRED")
+
+
+def undo_forgotten() -> Timeline:
+    """A step whose compensation responses are lost, then a rejected step."""
+    saga = timeline("v12")
+    step = saga.step("a", KEYED.do(name="a"), timeout=ATTEMPT)
+    step.compensated_by(KEYED.undo(name="a"), by_key=True, timeout=ATTEMPT, retry=SHORT, idempotency_window=WINDOW)
+    undoable(saga, "b", KEYED)
+    return saga
+
+
+def pivot_forgotten(*, findable: bool) -> Timeline:
+    """A step, and a pivot whose answers are lost."""
+    saga = timeline(f"v12-pivot-{int(findable)}")
+    undoable(saga, "a", GUARDED)
+    pivot = saga.pivot("p", GUARDED.do(name="p"), timeout=ATTEMPT, retry=SHORT, idempotency_window=WINDOW)
+    if findable:
+        pivot.looked_up_by(GUARDED.find(name="p"), timeout=ATTEMPT, retry=SHORT)
+    return saga
+
+
+async def once_the_window_is_over(saga: saga_pb2.Saga, step: str, direction: str) -> None:
+    """Return when the participant may have forgotten the key of a call."""
+    end = intent_of(saga, step, direction).create_time.ToDatetime(tzinfo=UTC) + WINDOW
+    await eventually(lambda: datetime.now(tz=UTC) > end, what="the window is over")
+
+
+@pytest.mark.slow
+async def test_compensation_is_not_retried_with_expired_key(timeline_ledger: str, tmp_path: Path) -> None:
+    """S2, S4: it could run twice. A forced retry marks the saga unproven."""
+    async with staged(timeline_ledger, tmp_path) as stage:
+        stage.participant.does("b/action", REFUSE)
+        stage.network.does("a/compensation", Fate.LOST)
+        await stage.start(undo_forgotten())
+        saga = await stage.wait_at_rest()
+        assert saga.state == saga_pb2.Saga.STATE_COMPENSATION_FAILED
+        called = len(stage.journal.begun("a", "compensation"))
+        assert stage.participant.effects("a") == 0
+        await once_the_window_is_over(saga, "a", "compensation")
+        stage.participant.key.forget()
+        letter = await stage.operator.open_letter("a", "compensation")
+        assert await stage.operator.retry_error(letter) == EXPIRED
+        assert len(stage.journal.begun("a", "compensation")) == called
+        assert await stage.client.get("s") == saga
+        stage.network.does("a/compensation", Fate.PASS)
+        stage.participant.does("a/compensation", MISSING)
+        await stage.operator.retry(letter, forced=True)
+        await eventually(lambda: len(stage.journal.begun("a", "compensation")) > called, what="it is called again")
+        saga = await stage.wait_at_rest()
+        assert saga.unproven
+
+
+async def test_pivot_is_not_retried_with_expired_key(timeline_ledger: str, tmp_path: Path) -> None:
+    """S6: an operator resolves it instead."""
+    async with staged(timeline_ledger, tmp_path) as stage:
+        stage.network.does("p/action", Fate.LOST)
+        await stage.start(pivot_forgotten(findable=False))
+        saga = await stage.wait_at_rest()
+        called = len(stage.journal.begun("p"))
+        await once_the_window_is_over(saga, "p", "action")
+        stage.participant.barrier.forget()
+        letter = await stage.operator.open_letter("p")
+        assert await stage.operator.retry_error(letter) == EXPIRED
+        await stage.operator.resolve(letter, "HAPPENED")
+        saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
+        stage.verify(saga)
+        assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)
+
+
+@pytest.mark.slow
+async def test_retry_with_expired_key_uses_lookup(timeline_ledger: str, tmp_path: Path) -> None:
+    """S6."""
+    async with staged(timeline_ledger, tmp_path) as stage:
+        stage.network.does("p/action", Fate.LOST)
+        stage.network.does("p/lookup", Fate.DROPPED)
+        await stage.start(pivot_forgotten(findable=True))
+        saga = await stage.wait_at_rest()
+        called = len(stage.journal.begun("p"))
+        await once_the_window_is_over(saga, "p", "action")
+        stage.network.does("p/lookup", Fate.PASS)
+        await stage.operator.retry(await stage.operator.open_letter("p"))
+        saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
+        stage.verify(saga)
+        assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)

@@ -1,0 +1,1 @@
+"""Many sagas at once, under seeded random faults or forced garbage collection."""

@@ -1,0 +1,1 @@
+"""Lost responses and late requests, and the lookups that settle them."""

@@ -1,0 +1,67 @@
+"""A delayed action arrives after its compensation."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import grpc
+import pytest
+
+from amends.v1 import saga_pb2
+from tests.support.timelines.network import Fate
+from tests.support.timelines.sagas import ATTEMPT, GUARDED, SHORT, SILENT, Timeline, timeline
+from tests.system.sagas.barred import BARRED, barred
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.support.barrier.stage import Rig
+
+pytestmark = [pytest.mark.scenario, pytest.mark.parametrize("rig", BARRED, indirect=True)]
+
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
+REFUSED = grpc.StatusCode.FAILED_PRECONDITION
+
+
+def held_back(*, pivot: bool = False, findable: bool = False) -> Timeline:
+    """Two steps, of which the second times out. With a barrier its compensation needs no `by_key`."""
+    saga = timeline("f03")
+    first = saga.step("a", GUARDED.do(name="a"), timeout=ATTEMPT)
+    first.compensated_by(GUARDED.undo(effect_id=first.response.effect_id))
+    if pivot:
+        second = saga.pivot("b", GUARDED.do(name="b"), timeout=SILENT, retry=SHORT)
+    else:
+        second = saga.step("b", GUARDED.do(name="b"), timeout=SILENT, retry=SHORT)
+        second.compensated_by(GUARDED.undo(effect_id=second.response.effect_id))
+    if findable:
+        second.looked_up_by(GUARDED.find(name="b"), timeout=ATTEMPT)
+    return saga
+
+
+@pytest.mark.slow
+async def test_delayed_action_is_rejected(rig: Rig, tmp_path: Path) -> None:
+    """S4: the null compensation sealed the key, so the handler never runs."""
+    async with barred(rig, tmp_path) as scene:
+        scene.network.does("b/action", Fate.HELD)
+        saga = await scene.wait_at_rest(held_back())
+        assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
+        assert set(await scene.network.deliver("b/action")) == {REFUSED}
+        assert scene.ran == ["a/action", "a/compensation"]
+        assert rig.effects() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
+async def test_sealed_lookup_settles_the_step(rig: Rig, tmp_path: Path, *, pivot: bool) -> None:
+    """S4, S6: it needs no compensation, and a pivot needs no operator."""
+    async with barred(rig, tmp_path) as scene:
+        scene.network.does("b/action", Fate.HELD)
+        saga = await scene.wait_at_rest(held_back(pivot=pivot, findable=True))
+        assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
+        assert [row.direction for row in saga.intents if row.step == "b"] == [
+            saga_pb2.DIRECTION_ACTION,
+            saga_pb2.DIRECTION_LOOKUP,
+        ]
+        assert set(await scene.network.deliver("b/action")) == {REFUSED}
+        assert scene.ran == ["a/action", "a/compensation"]
+        assert rig.effects() == []

@@ -1,1 +1,0 @@
-"""Failure scenarios over real gRPC and a real ledger, checked against the participants' own journal."""

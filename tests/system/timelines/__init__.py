@@ -1,1 +1,0 @@
-"""Event orders that break a naive coordinator, run over real gRPC on both databases."""
