@@ -17,6 +17,7 @@ import abc
 import asyncio
 import hashlib
 from bisect import bisect_right
+from contextlib import suppress
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
@@ -122,6 +123,17 @@ class Deadlines:
             self._expire(request_id)
         if self._deadlines_s:
             self._schedule(min(self._deadlines_s.values()))
+
+
+async def release(call: grpc.aio.StreamStreamCall[Any, Any]) -> None:
+    """End a call, and half-close it even if the server has ended it.
+
+    On a channel with interceptors, such as OpenTelemetry's, a task of gRPC would otherwise wait for the next write
+    until the garbage collector reports it.
+    """
+    call.cancel()
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        await call.done_writing()
 
 
 class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
@@ -238,11 +250,13 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
             pass
         finally:
             self._deadlines.stop()
-            self._call.cancel()
-            for request_id, future in self._waiting.items():
-                if not future.done():
-                    future.set_exception(StreamEndedError(written=request_id <= self._written_id))
-            self._ended()
+            try:
+                await release(self._call)
+            finally:
+                for request_id, future in self._waiting.items():
+                    if not future.done():
+                        future.set_exception(StreamEndedError(written=request_id <= self._written_id))
+                self._ended()
 
     async def _read(self) -> FrameT | None:
         frame: Any = await self._call.read()  # gRPC returns None for a frame that does not parse

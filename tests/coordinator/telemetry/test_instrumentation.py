@@ -5,7 +5,7 @@ import itertools
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -17,13 +17,14 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
 
-from amends import ParticipantServer, Rejected, Retry, Saga, Service, SyncSagaClient, current_step
+from amends import ParticipantServer, Rejected, Retry, Saga, SagaClient, Service, SyncSagaClient, current_step
 from amends.participant import StepInterceptor, SyncStepInterceptor
 from amends.participant._dispatch import tracing
 from amends.v1.saga_service_pb2 import GetSagaRequest
 from shop.inventory.v1.inventory_pb2 import ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import add_InventoryServiceServicer_to_server
 from tests.support.participant.calls import NO_COORDINATOR, RESERVE, Inventory, SyncInventory, as_step
+from tests.support.participant.transports import keep_streams_fresh
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually
 
@@ -193,7 +194,8 @@ async def test_exception_of_an_interceptor_needs_the_same_opt_in(app, kind, vari
 
 
 @pytest.mark.slow
-async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink):
+async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink, monkeypatch):
+    keep_streams_fresh(monkeypatch)
     one = Saga("one", input=Item)
     one.step("take", take(one.input), retry=SOON)
     numbers = itertools.count()
@@ -202,13 +204,17 @@ async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink):
         with app.span("request"):
             await client.run(one, Item("flaky" if (number := next(numbers)) == 20 else "a"), saga_id=f"s{number}")
 
+    def has_streamed_a_call():
+        return any(not span.name.startswith("/") for span in app.server_spans())
+
     with app.span("startup") as startup:
         running = deployment(tmp_path, sink)
         coordinator = await running.__aenter__()
     try:
-        for _ in range(8):
-            await asyncio.gather(*(request(coordinator.client) for _ in range(3)))
-        assert coordinator.client._transport.batcher.is_streaming
+        saga_count = 0
+        while saga_count < 24 or not (has_streamed_a_call() and coordinator.client._transport.batcher.is_streaming):
+            await asyncio.gather(*(request(coordinator.client) for _ in range(8)))
+            saga_count += 8
         with app.span("request"):
             async with coordinator.client.open("slow", idle_timeout=timedelta(seconds=4)):
                 end_s = time.monotonic() + 1.2
@@ -223,8 +229,7 @@ async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink):
     calls = Counter(
         (span.attributes["amends.saga.id"], span.attributes["amends.attempt"]) for span in app.server_spans()
     )
-    assert (len(calls), set(calls.values())) == (25, {1})
-    assert any(not span.name.startswith("/") for span in app.server_spans()), "no call was streamed"
+    assert (len(calls), set(calls.values())) == (saga_count + 1, {1})
     assert {"exception.type": "KeyError"} in app.exceptions()
     assert SECRET not in app.exported_text()
     retried = [span for span in sink.spans if span["amends.saga.id"] == "s20" and "exception" in span.events]
@@ -232,6 +237,22 @@ async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink):
     attempts = {span.span_id for span in sink.spans}
     flaky = [span for span in app.server_spans() if span.attributes["amends.saga.id"] == "s20"]
     assert all(f"{span.parent.span_id:016x}" in attempts for span in flaky)
+
+
+@pytest.mark.slow
+async def test_streams_that_their_servers_end_leave_no_task(app, tmp_path, sink, monkeypatch):
+    """The garbage collector would report each one as "Task was destroyed but it is pending"."""
+    keep_streams_fresh(monkeypatch)
+    one = Saga("one", input=Item)
+    one.step("take", take(one.input))
+    before = asyncio.all_tasks()
+    async with AsyncExitStack() as clients, deployment(tmp_path, sink) as coordinator:
+        client = await clients.enter_async_context(SagaClient(coordinator.address))
+        created = set()
+        while not {"start stream", "call stream"} <= {task.get_name() for task in created}:
+            await asyncio.gather(*(client.run(one, Item("a")) for _ in range(8)))
+            created = asyncio.all_tasks() - before
+    await eventually(lambda: all(task.done() for task in created), what="every task ends")
 
 
 def drive_sync(app, address, callers):
