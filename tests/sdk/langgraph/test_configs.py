@@ -14,7 +14,7 @@ from langgraph.types import interrupt
 from amends.langgraph import current_sync_saga
 from tests.sdk.langgraph.nodes import asks, buy, buys
 from tests.sdk.langgraph.test_threads import YES
-from tests.sdk.langgraph.test_unfinished import assert_rolled_back_before_the_cup, swallows
+from tests.sdk.langgraph.test_unfinished_tasks import assert_rolled_back_before_the_cup, swallows
 from tests.support.client.orders import Item, take
 
 pytestmark = pytest.mark.slow

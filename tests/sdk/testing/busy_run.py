@@ -1,4 +1,4 @@
-"""A run with every source of nondeterminism, for `test_same_run`."""
+"""A run with every source of nondeterminism, for `test_determinism`."""
 
 from __future__ import annotations
 

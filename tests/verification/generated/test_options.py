@@ -67,7 +67,7 @@ EXEMPT = {
             "FunctionStep.__init__",
         ),
     ),
-    "they are aliases, which tests/sdk/client/test_vocabulary.py compares with the current names": (
+    "they are aliases, which tests/sdk/client/test_argument_names.py compares with the current names": (
         *(f"OpenSaga.{each}(undo{option})" for each in ("call", "effect") for option in ("", "_timeout", "_retry")),
         *(f"SagaClient.{each}(timeout)" for each in ("run", "open", "attach")),
     ),

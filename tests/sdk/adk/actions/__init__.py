@@ -1,0 +1,1 @@
+"""Stages, tools and their approvals."""

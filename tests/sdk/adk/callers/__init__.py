@@ -1,0 +1,1 @@
+"""The code above a sequence: which saga it means, and which results it sees."""

@@ -1,0 +1,1 @@
+"""Payloads and their secrets on the way to and from a model."""

@@ -1,0 +1,1 @@
+"""A sequence from start to outcome: pauses, rollbacks, deploys and the next saga."""

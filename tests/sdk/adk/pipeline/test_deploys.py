@@ -1,0 +1,110 @@
+"""A deploy during a pause neither repeats nor skips a step."""
+
+import pytest
+from google.adk.agents import SequentialAgent
+from google.adk.workflow import Workflow
+
+from amends import AmendsError
+from amends.adk import saga_stage
+from tests.sdk.adk.actions.test_stages import COMMITTED, Letter, post, stage
+from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
+from tests.sdk.adk.repairs.test_routing import asking
+
+
+def build(layout, *, asks):
+    """A letter is an unnamed stage, "name=letter" a named one, "?" an agent that asks, and "a+b" a group."""
+
+    def one(word):
+        name, _, job = word.rpartition("=")
+        if "+" in word:
+            return SequentialAgent(name="group", sub_agents=list(map(one, word.split("+"))))
+        if word == "?":
+            return agent("gate", *[("confirm", {"name": "?"})] * asks)
+        return saga_stage(work, name=name, request=lambda state: Job(job))
+
+    return map(one, layout.split())
+
+
+async def deploy(chat, old, new, **answer):
+    await chat.start(chat.sequence(*build(old, asks=True)), True)
+    chat.root = chat.sequence(*build(new, asks=False))
+    return await chat.answer(0, **answer)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("a ?", "pay=a ?"),
+        ("a ?", "b a ?"),
+        ("pay=a ? ship=b", "? ship=b"),
+        ("a ? b", "? b"),
+        ("a ? b", "b ? a"),
+        ("a ? ship=b", "a ship=b"),
+        ("a ?", "a+ship=b ?"),
+        ("a ?+ship=b", "a ship=b+?"),
+        ("a+? ship=b", "a+ship=b+?"),
+    ],
+)
+@rehearsed
+async def test_change_to_agents_that_have_begun_rolls_back(chat, old, new):
+    status, reason = await deploy(chat, old, new)
+    assert (status, effects) == ("compensated", ["a", "undo a"])
+    assert reason.endswith(("after it had begun", "give each stage a name="))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("a ?", "a ? ship=b", "a?b"),
+        ("a ? b", "a ? c", "a?c"),
+        ("pay=a ? ship=b", "? send=b pay=a", "a?b"),
+        ("pay=a ?", "fee=b pay=a ?", "ab?"),
+        ("a+?", "a+?+ship=b", "a?b"),
+    ],
+)
+@rehearsed
+async def test_other_changes_take_effect(chat, old, new, expected):
+    assert (await deploy(chat, old, new), effects) == (COMMITTED, list(expected))
+
+
+@rehearsed
+async def test_new_agent_runs_before_an_approved_stage(chat):
+    await chat.start(chat.sequence(stage("a"), asking("b")), True)
+    chat.root = chat.sequence(agent("check", "c"), stage("a"), asking("b"))
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "c", "b"])
+
+
+@rehearsed
+async def test_renamed_stage_after_the_outcome_does_not_send_again(chat):
+    def order(name):
+        mail = saga_stage(post, name=name, request=lambda state: Letter("mail"))
+        return chat.sequence(stage("a"), after_commit=[mail, agent("survey", ("approve", {}))])
+
+    await chat.start(order("mail"), True)
+    chat.root = order("receipt")
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "post mail"])
+    assert "mail or an agent below it was renamed" in chat.state["saga_after_error"]
+
+
+@rehearsed
+async def test_finished_model_agent_can_be_removed(chat):
+    await chat.start(chat.sequence(agent("first", "a"), asking("b")), True)
+    chat.root = chat.sequence(asking("b"))
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b"])
+
+
+@pytest.mark.parametrize(("old", "new"), [("a", "b"), ("a", "w/a"), ("w/a", "v/a"), ("w/a", "w/b"), ("w/a", "w/v/a")])
+@rehearsed
+async def test_answer_starts_no_saga_in_a_renamed_or_moved_sequence(chat, old, new):
+    def app(path):
+        name, _, rest = path.partition("/")
+        if rest:
+            return Workflow(name=name, edges=[("START", app(rest))])
+        return chat.sequence(stage("a"), asking("b"), name=name)
+
+    await chat.start(app(old), True)
+    chat.root = app(new)
+    with pytest.raises(AmendsError, match="renamed or moved"):
+        await chat.answer(0, confirmed=False)
+    await chat.rehearsal.settled(chat.state["saga_id"])
+    assert effects == ["a", "undo a"]

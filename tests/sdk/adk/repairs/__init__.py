@@ -1,0 +1,1 @@
+"""ADK's routing, and the failures that ADK hides."""

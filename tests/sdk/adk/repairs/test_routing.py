@@ -1,0 +1,228 @@
+"""Only a message that is meant for a sequence starts or continues its saga."""
+
+import pytest
+from google.adk.agents import LlmAgent, ParallelAgent, SequentialAgent
+from google.adk.events import RequestInput
+from google.adk.workflow import Workflow
+
+from amends.adk import saga_stage
+from tests.sdk.adk.actions.test_stages import COMMITTED, stage
+from tests.sdk.adk.apps import Custom
+from tests.sdk.adk.chat import Job, Model, agent, effects, rehearsed, work
+
+
+def transfer(name):
+    return "transfer_to_agent", {"agent_name": name}
+
+
+def router(*agents, name="router"):
+    """Return an agent that transfers to its last sub-agent."""
+    return LlmAgent(name=name, model=Model(calls=[transfer(agents[-1].name)]), sub_agents=list(agents))
+
+
+def asking(job, **options):
+    return saga_stage(work, request=lambda state: Job(job), require_confirmation=True, **options)
+
+
+@pytest.mark.parametrize("parent", [None, SequentialAgent, ParallelAgent])
+@pytest.mark.parametrize("before", ["approved twice", "declined twice", "partly answered", "killed"])
+@rehearsed
+async def test_chat_message_after_a_function_response_goes_to_the_router(chat, parent, before):
+    questions = [("confirm", {"name": "b"}), ("confirm", {"name": "c"})]
+    clerk = agent("clerk", "x", questions if before == "partly answered" else questions[0])
+    order = chat.sequence(stage("a"), clerk)
+    desk = router(parent(name="group", sub_agents=[order]) if parent else order, name="desk")
+
+    def kill(event):
+        return before == "killed" and event.author == "clerk" and event.get_function_responses()
+
+    await chat.start(router(desk), True, kill=kill)
+    for _ in range({"killed": 0, "partly answered": 1}.get(before, 2)):
+        await chat.answer(0, confirmed=before != "declined twice")
+    done, desk.model.texts = list(effects), ["You are welcome."]
+    await chat.send("thanks")
+    assert (effects, len(set(chat.values("saga_id"))), desk.model.texts) == (done, 1, [])
+    if before == "partly answered":
+        assert (await chat.answer(1), effects) == (COMMITTED, ["a", "x", "b", "c"])
+
+
+@rehearsed
+async def test_router_can_start_the_next_order_after_a_repeated_answer(chat):
+    root = router(chat.sequence(stage("a"), asking("b")))
+    await chat.start(root, True)
+    await chat.answer(0)
+    await chat.answer(0)
+    root.model.calls.append(transfer("Pipeline"))
+    assert (await chat.send("another"), root.model.calls) == (("running", ""), [])
+    assert (await chat.answer(1), effects) == (COMMITTED, ["a", "b"] * 2)
+
+
+class Last(Custom):
+    async def _run_async_impl(self, ctx):
+        async for event in self.sub_agents[-1].run_async(ctx):
+            yield event
+
+
+ROOTS = {
+    "router": router,
+    "groups": lambda *orders: router(*(ParallelAgent(name=f"{each.name}s", sub_agents=[each]) for each in orders)),
+    "custom": lambda *orders: Last(name="root", sub_agents=list(orders)),
+}
+
+
+@pytest.mark.parametrize("root", ROOTS)
+@pytest.mark.parametrize("confirmed", [True, False])
+@rehearsed
+async def test_answer_reaches_its_sequence_although_another_has_the_same_stages(chat, root, confirmed):
+    buy = chat.sequence(stage("never"), stage("never"), stage("never"), name="buy")
+    await chat.start(ROOTS[root](buy, chat.sequence(stage("a"), asking("b"), asking("c"), name="rent")), True)
+    await chat.answer(0)
+    for _ in range(2):
+        status, _ = await chat.answer(1, confirmed=confirmed)
+        expected = ("committed", ["a", "b", "c"]) if confirmed else ("compensated", ["a", "b", "undo b", "undo a"])
+        assert (status, effects) == expected
+
+
+@rehearsed
+async def test_answer_reaches_an_ordinary_agent_with_the_name_of_a_stage(chat):
+    await chat.start(router(chat.sequence(stage("never")), agent("work", ("sign", {}))), True)
+    assert (await chat.answer(0), effects) == ((None, None), ["sign"])
+
+
+@rehearsed
+async def test_question_whose_answer_would_reach_an_ordinary_agent_rolls_back(chat):
+    status, reason = await chat.start(router(agent("work"), chat.sequence(asking("never"))), True)
+    assert (status, "rename one of them" in reason) == ("compensated", True)
+
+
+@rehearsed
+async def test_peer_transfers_to_the_sequence_in_a_later_turn(chat):
+    desk = agent("desk")
+    await chat.start(router(chat.sequence(stage("a"), asking("b")), desk), True)
+    desk.model.calls.append(transfer("Pipeline"))
+    await chat.send("buy it")
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b"])
+
+
+@rehearsed
+async def test_parallel_sequences_behind_a_transfer_get_their_own_answers(chat):
+    orders = [chat.sequence(asking(name), name=name) for name in "ab"]
+    await chat.start(router(ParallelAgent(name="both", sub_agents=orders)), True)
+    await chat.answer(0, 1)
+    assert (sorted(effects), chat.values("saga_status").count("committed")) == (["a", "b"], 2)
+
+
+@rehearsed
+async def test_adk_itself_does_not_continue_a_group_behind_a_transfer(chat):
+    group = SequentialAgent(name="group", sub_agents=[agent("first", ("sign", {})), agent("second")])
+    await chat.start(router(group), True)
+    await chat.answer(0)
+    assert (effects, group.sub_agents[1].model.requests) == (["sign"], [])
+
+
+@rehearsed
+async def test_router_does_not_inherit_a_branch_inside_the_sequence(chat):
+    both = ParallelAgent(
+        name="both", sub_agents=[asking("a"), agent("clerk", [("confirm", {"name": x}) for x in "bc"])]
+    )
+    root = router(chat.sequence(both))
+    await chat.start(root, True)
+    await chat.answer(2)
+    root.model.calls.append(transfer("Pipeline"))
+    await chat.send("another")
+    assert {each.branch for each in chat.events if each.author == "router"} == {None}
+    assert await chat.answer(3) == COMMITTED
+    assert (await chat.answer(0, 1), sorted(effects)) == (COMMITTED, ["a", "a", "b", "c"])
+
+
+@pytest.mark.parametrize("between", [None, SequentialAgent])
+@pytest.mark.parametrize(
+    ("answers", "expected"), [([], "a"), ([], "rejected"), ([True, True], "a b c"), ([True, False], "a b -b -a")]
+)
+@rehearsed
+async def test_replayed_transfer_of_a_workflow_node_continues_its_saga(chat, between, answers, expected):
+    def survey():
+        effects.append("survey")
+        yield RequestInput(message="Happy?")
+
+    questions = [asking("b"), agent("clerk", ("confirm", {"name": "c"}))] if answers else []
+    order = chat.sequence(stage(expected.split()[0]), *questions)
+    order.coordinator = chat.rehearsal.client  # A workflow copies the agents below an LlmAgent.
+    if between:
+        order = between(name="all", sub_agents=[order], rerun_on_resume=True)
+    await chat.start(Workflow(name="flow", edges=[("START", router(order), survey)]), True)
+    for number, confirmed in enumerate([*answers, True]):
+        await chat.answer(number, confirmed=confirmed)
+    done = [each.replace("-", "undo ") for each in expected.split() if each != "rejected"]
+    assert (effects, len(set(chat.values("saga_id")))) == ([*done, "survey"], 1)
+
+
+def single_turn_app(chat, order, place, *between):
+    """Return an app in which code runs after a single-turn router, and records the status that it sees."""
+
+    def after(ctx):
+        effects.append(ctx.state["saga_status"])
+
+    order.coordinator = chat.rehearsal.client  # ADK copies the agents below the router.
+    for parent in between:
+        order = parent(order)
+    desk = router(order)
+    if place == "workflow":
+        return Workflow(name="flow", edges=[("START", desk, after)])
+    desk.mode = "single_turn"
+    top = LlmAgent(name="top", model=Model(calls=[("router", {"request": "go"})]), sub_agents=[desk])
+    top.after_tool_callback = lambda tool, args, tool_context, tool_response: after(tool_context)
+    return top
+
+
+QUESTIONS = {
+    "one by one": lambda: [ParallelAgent(name="both", sub_agents=[asking("b"), asking("c")])],
+    "tool calls": lambda: [agent("clerk", [("confirm", {"name": each}) for each in "bc"])],
+    "double click": lambda: [asking("b"), asking("c")],
+}
+
+
+@pytest.mark.parametrize("place", ["workflow", "sub-agent"])
+@pytest.mark.parametrize("questions", QUESTIONS)
+@pytest.mark.parametrize("confirmed", [True, False])
+@rehearsed
+async def test_code_after_a_single_turn_router_waits_for_every_answer(chat, place, questions, confirmed):
+    order = chat.sequence(stage("a"), *QUESTIONS[questions]())
+    await chat.start(single_turn_app(chat, order, place), True)
+    for _ in range(2 if questions == "double click" else 1):
+        await chat.answer(0)
+        assert effects == ["a", "b"]
+    await chat.answer(1, confirmed=confirmed)
+    assert effects[2:] == (["c", "committed"] if confirmed else ["undo b", "undo a", "compensated"])
+    assert (len(set(chat.values("saga_id"))), order.parent_agent.before_agent_callback) == (1, None)
+
+
+@pytest.mark.parametrize("place", ["workflow", "sub-agent"])
+@pytest.mark.parametrize("last", ["stage", "tool", "no approval"])
+@rehearsed
+async def test_approval_behind_two_transfers_of_a_single_turn_router_is_refused_before_any_step(chat, place, last):
+    agents = {"stage": asking("b"), "tool": agent("clerk", ("confirm", {"name": "b"})), "no approval": stage("b")}
+    order = chat.sequence(stage("a"), agents[last])
+    _, reason = await chat.start(single_turn_app(chat, order, place, lambda each: router(each, name="desk")), True)
+    expected = (["a", "b", "committed"], False) if last == "no approval" else (["compensated"], True)
+    assert (effects, 'give router mode="chat"' in reason) == expected
+
+
+@rehearsed
+async def test_chat_router_in_a_workflow_continues_its_saga_after_a_crash(chat):
+    def after(ctx):
+        effects.append(ctx.state["saga_status"])
+
+    desk = router(order := chat.sequence(stage("a"), agent("clerk", "b")))
+    desk.mode = "chat"
+    chat.root, chat.resumable = desk, True
+    build = chat.runner
+
+    def runner():
+        build()
+        chat.root = Workflow(name="flow", edges=[("START", desk, after)])  # It copies the sequence with its client.
+        return chat.process.runner(chat.root, True)
+
+    chat.runner = runner
+    await chat.send("go", kill=lambda event: event.author == order.sub_agents[0].name)
+    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "committed"])

@@ -1,0 +1,1 @@
+"""What a restarted custom agent sees of its finished turns."""

@@ -1,0 +1,167 @@
+"""A finished turn that ADK starts again does not have its effect twice."""
+
+import pytest
+from google.adk.agents import LoopAgent, SequentialAgent
+from google.adk.tools import AgentTool, LongRunningFunctionTool
+from google.adk.workflow import RetryConfig, Workflow
+
+from amends.adk import saga_tool
+from amends.adk._records.history import text_of
+from tests.sdk.adk.actions.test_stages import COMMITTED
+from tests.sdk.adk.apps import pending
+from tests.sdk.adk.chat import agent, effects, rehearsed, work
+from tests.sdk.adk.pipeline.test_rollbacks import in_workflow
+from tests.sdk.adk.repairs.test_unfinished_calls import as_node
+from tests.sdk.adk.replay.test_past_state import in_turn
+from tests.sdk.adk.restarts.test_changed_choices import FORMS, Coded, buying
+
+pytestmark = pytest.mark.slow
+REFUSED = "ADK started tea again after it had finished: make it a sub-agent of the sequence or of a SequentialAgent"
+ROLLED_BACK = (("compensated", REFUSED), ["tea", "undo tea"])
+TRANSFER = ("transfer_to_agent", {"agent_name": "tea"})
+
+
+def after_tea(event):
+    return event.author == "tea"
+
+
+@pytest.mark.parametrize("kind", ["sequential", "workflow"])
+@rehearsed
+async def test_stage_in_the_node_of_a_tool_does_not_run_again_after_a_crash(chat, kind):
+    stages = [buying("tea"), buying("cup")]
+    if kind == "workflow":
+        helper, expected = Workflow(name="helper", edges=[("START", *stages)]), (COMMITTED, ["tea", "cup"])
+    else:
+        helper, expected = SequentialAgent(name="helper", sub_agents=stages), ROLLED_BACK
+    await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True, kill=after_tea)
+    assert (await chat.resume(), effects) == expected
+
+
+@rehearsed
+async def test_stage_in_a_retried_node_does_not_run_again(chat):
+    agents, retry = [buying("tea"), agent("failing", ("crash", {}))], RetryConfig(max_attempts=2, initial_delay=0.1)
+    helper = SequentialAgent(name="helper", sub_agents=agents, retry_config=retry)
+    assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper)))), effects) == ROLLED_BACK
+
+
+@rehearsed
+async def test_stage_in_a_node_is_not_sent_again_after_the_outcome(chat):
+    helper = SequentialAgent(name="helper", sub_agents=[buying("tea"), buying("cup")])
+    await chat.start(
+        in_workflow(chat.sequence(agent("first"), after_commit=[as_node(chat, helper)])), True, kill=after_tea
+    )
+    assert (await chat.resume(), effects) == (COMMITTED, ["tea"])
+    assert REFUSED in chat.state["saga_after_error"]
+
+
+@rehearsed
+async def test_loop_in_a_node_runs_its_stage_in_each_iteration(chat):
+    helper = LoopAgent(name="helper", sub_agents=[buying("tea")], max_iterations=2)
+    assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True), effects) == (
+        COMMITTED,
+        ["tea"] * 2,
+    )
+
+
+@rehearsed
+async def test_target_of_a_transfer_does_not_run_again_after_a_crash(chat):
+    await chat.start(chat.sequence(in_turn(agent("boss", TRANSFER, sub_agents=[buying("tea")]))), True, kill=after_tea)
+    assert (await chat.resume(), effects) == ROLLED_BACK
+
+
+@pytest.mark.parametrize("place", [lambda sequence: sequence, in_workflow])
+@rehearsed
+async def test_new_transfer_after_a_resume_runs_its_target_again(chat, place):
+    boss = agent("boss", TRANSFER, TRANSFER, sub_agents=[buying("tea")])
+    root = place(chat.sequence(LoopAgent(name="loop", sub_agents=[boss], max_iterations=2)))
+    await chat.start(root, True, kill=lambda event: event.author == "boss" and event.actions.end_of_agent)
+    assert (await chat.resume(), effects) == (COMMITTED, ["tea"] * 2)
+
+
+@pytest.mark.parametrize("again", ["tea", "cup"])
+@rehearsed
+async def test_model_that_is_asked_again_after_its_answer_does_not_repeat_an_effect(chat, again):
+    buyer = agent("buyer", "tea", tool=saga_tool(work, repeatable=True))
+    await chat.start(chat.sequence(buyer), True, kill=text_of)
+    buyer.model.calls.append(("work", {"name": again}))
+    status, reason = await chat.resume()
+    expected = ("compensated", ["tea", "undo tea"], True) if again == "tea" else ("committed", ["tea", "cup"], False)
+    assert (status, effects, "again after its answer, and buyer repeats" in reason) == expected
+
+
+def buying_again(way):
+    """Return a model that buys tea, its call, and the model that makes the call."""
+    tool, call = saga_tool(work, repeatable=True), ("work", {"name": "tea"})
+    if way == "agent_tool":
+        tool, call = AgentTool(buying("tea")), ("tea", {"request": "buy"})
+    return agent("buyer", call, *[("sign", {})] * (way == "approval"), tool=tool), call
+
+
+@pytest.mark.parametrize(
+    ("way", "resumable"), [("agent_tool", True), ("approval", True), ("agent_tool", False), ("tool", False)]
+)
+@rehearsed
+async def test_effect_before_an_answer_is_not_repeated(chat, way, resumable):
+    buyer, call = buying_again(way)
+    await chat.start(chat.sequence(buyer), resumable, kill=text_of)
+    if way == "approval":
+        await chat.answer(0, kill=text_of)
+    buyer.model.calls.append(call)
+    status, reason = await chat.send(*["go"] * (not resumable), invocation_id=chat.events[0].invocation_id)
+    assert (status, [each for each in effects if each != "sign"]) == ("compensated", ["tea", "undo tea"])
+    assert "repeats the request of step" in reason
+
+
+@rehearsed
+async def test_text_that_only_waits_for_an_answer_does_not_forbid_a_second_effect(chat):
+    buyer = agent("buyer", "tea", ("pending", {"name": "cup"}), tool=saga_tool(work, repeatable=True))
+    buyer.tools.append(LongRunningFunctionTool(pending))
+    await chat.start(chat.sequence(buyer), True)
+    assert any(map(text_of, chat.events))
+    buyer.model.calls.append(("work", {"name": "tea"}))
+    assert (await chat.answer(0), effects) == (COMMITTED, ["tea", "tea"])
+
+
+@pytest.mark.parametrize("author", ["buyer", "boss"])
+@rehearsed
+async def test_single_turn_agent_does_not_repeat_an_effect_after_its_end(chat, author):
+    buyer = agent("buyer", "tea", tool=saga_tool(work, repeatable=True), mode="single_turn")
+    boss = agent("boss", call := ("buyer", {"request": "buy"}), sub_agents=[buyer])
+
+    def is_last(event):
+        return event.author == author and (event.actions.end_of_agent if author == "buyer" else text_of(event))
+
+    await chat.start(in_workflow(chat.sequence(boss)), True, kill=is_last)
+    buyer.model.calls.append(("work", {"name": "tea"}))
+    boss.model.calls += [call] * (author == "boss")
+    assert ((await chat.resume())[0], effects) == ("compensated", ["tea", "undo tea"])
+
+
+@rehearsed
+async def test_model_after_the_commit_does_not_send_again_after_its_answer(chat):
+    mailer, call = buying_again("agent_tool")
+    root = chat.sequence(buying("cup"), after_commit=[mailer])
+    await chat.start(root, True, kill=text_of)
+    mailer.model.calls.append(call)
+    assert (await chat.resume(), effects) == (COMMITTED, ["cup", "tea"])
+    assert chat.state["saga_after_error"] == "ADK asked buyer again after its answer, and it repeats tea"
+
+
+@pytest.mark.parametrize("resume", FORMS)
+@pytest.mark.parametrize("second", ["tea", "cup"])
+@rehearsed
+async def test_step_of_a_single_turn_agent_belongs_to_a_caller_outside_sub_agents(chat, resume, second):
+    def boss(item):
+        buyer = agent(f"{item}_buyer", item, mode="single_turn")
+        return agent(f"{item}_boss", (buyer.name, {"request": "buy"}), sub_agents=[buyer])
+
+    bosses, choices = {item: boss(item) for item in ("tea", "cup")}, iter(["tea", second])
+
+    async def code(state):
+        yield bosses[next(choices)]
+
+    root = in_workflow(chat.sequence(Coded(name="router", code=code), resume=resume))
+    await chat.start(root, True, kill=lambda event: event.author == "tea_boss" and event.actions.end_of_agent)
+    status, _ = await chat.resume()
+    expected = "committed" if second == "tea" else "compensated" if resume == "rerun" else "unproven"
+    assert (status, effects[:2]) == (expected, list(dict.fromkeys(["tea", second])))

@@ -1,0 +1,234 @@
+"""A sequence matches its required tools exactly, can be copied, and refuses an ADK that it cannot follow."""
+
+import asyncio
+import re
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+import google.adk
+import pytest
+from google.adk.agents import BaseAgent
+from google.adk.tools import FunctionTool, agent_tool
+from google.adk.workflow import _errors
+
+from amends import AmendsError, StepRejected
+from amends.adk import _internals, _self_check, current_saga, saga_stage, saga_tool
+from amends.adk._records.history import ancestors
+from amends.adk._self_check import check_adk
+from tests.sdk.adk.actions.test_stages import COMMITTED, stage
+from tests.sdk.adk.chat import Job, agent, effects, note, rehearsed, work
+from tests.sdk.adk.repairs.test_routing import asking, router
+
+
+class Calling(BaseAgent):
+    step_name: str = "own"
+    step: Any = work
+
+    async def _run_async_impl(self, ctx):
+        await current_saga().call(self.step_name, self.step, Job("own"))
+        return
+        yield
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "required", "ran", "status"),
+    [
+        ("own", "charge", "charge_preview", "compensated"),
+        ("own", "charge", "charge", "committed"),
+        ("own", "charge", "charge_2", "committed"),
+        ("own", "charge_card", "charge_card", "committed"),
+        ("tool", "charge", "charge_preview", "compensated"),
+        ("tool", "charge", "charge_2", "compensated"),
+        ("tool", "ChargeCard", "charge_card", "committed"),
+        pytest.param("tool", "x" * 41, "x" * 41, "committed", id="long"),
+        pytest.param("tool", "x" * 41, "x" * 41 + "_preview", "compensated", id="other-long"),
+        ("stage", "charge", "charge_preview", "compensated"),
+        pytest.param("stage", "扣款", "预留", "compensated", id="other-non-ascii"),
+    ],
+)
+@rehearsed
+async def test_required_tool_needs_its_own_step(chat, pauses, kind, required, ran, status):
+    makers = {
+        "own": lambda: Calling(name="clerk", step_name=ran),
+        "tool": lambda: agent("clerk", (ran, {"name": "a"}), tool=saga_tool(work, name=ran)),
+        "stage": lambda: saga_stage(work, name=ran, request=lambda state: Job("a")),
+    }
+    result = await chat.start(chat.sequence(makers[kind](), *[asking("b")] * pauses, required_tools=[required]), True)
+    reason = "" if status == "committed" else f"required tools did not succeed: {required}"
+    assert (await chat.answer(0) if pauses else result) == (status, reason)
+
+
+def own_tool(name, *steps):
+    """Return a plain tool that requests these steps. One that ends in "!" is rejected, and the tool catches that.
+
+    A step with "log" in its name calls another method, and one with "?" is read-only. One with "~" is an effect.
+    """
+
+    async def tool() -> None:
+        for step in steps:
+            method, job = note if "log" in step else work, Job("rejected" if step.endswith("!") else step)
+            with suppress(StepRejected):
+                if "~" in step:
+                    async with current_saga().effect(step.rstrip("!~"), compensation=method) as effect:
+                        effect.reject("no") if step.endswith("!") else effect.done(job)
+                else:
+                    await current_saga().call(step.rstrip("!?"), method, job, read_only="?" in step)
+
+    tool.__name__ = name
+    return FunctionTool(tool)
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+@pytest.mark.parametrize(
+    ("place", "tool", "required", "status"),
+    [
+        ("direct", ["reserve", "reserve_tea"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea~"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea!", "reserve_coffee"], "reserve", "committed"),
+        ("direct", ["charge", "charge_1~!", "charge_2~"], "charge", "committed"),
+        ("direct", ["reserve", "reserve_tea", "notify!"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea", "reserve_price?"], "reserve", "committed"),
+        ("direct", ["check", "check?"], "check", "committed"),
+        ("direct", ["charge", "create_customer"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview?"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview?", "pay!"], "charge", "compensated"),
+        ("direct", ["charge", "charge_card!", "charge_log"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview?!", "charge_log"], "charge", "compensated"),
+        ("direct", ["reserve"], "reserve", "compensated"),
+        ("direct", ["reserve", "reserve_tea!"], "reserve", "compensated"),
+        ("direct", ["charge", "charge_preview", "charge!"], "charge", "compensated"),
+        ("direct", ["charge", "charge_preview", "charge_card!"], "charge", "compensated"),
+        ("direct", ["charge", "charge_card~!", "charge_log~"], "charge", "compensated"),
+        ("direct", ["charge", "charge_1!", "charge_declined"], "charge", "compensated"),
+        ("direct", ["charge", "charge!", "charge_log"], "charge", "compensated"),
+        ("direct", ["preview", "charge_preview"], "charge", "compensated"),
+        ("delegated", ["reserve", "reserve_tea"], "reserve", "committed"),
+        ("delegated", ["reserve", "helper_tea"], "helper", "committed"),
+        ("delegated", ["reserve", "log_visit"], "helper", "compensated"),
+        ("delegated", ["preview", "charge_preview"], "charge", "compensated"),
+    ],
+)
+@rehearsed
+async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, tool, required, status):
+    clerk = agent("clerk" if place == "direct" else "helper", (tool[0], {}), tool=own_tool(*tool))
+    if place == "delegated":
+        clerk = agent("clerk", ("helper", {"request": "go"}), tool=agent_tool.AgentTool(clerk))
+    result = await chat.start(chat.sequence(clerk, *[asking("b")] * pauses, required_tools=[required]), True)
+    reason = "" if status == "committed" else f"required tools did not succeed: {required}"
+    assert (await chat.answer(0) if pauses else result) == (status, reason)
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+@pytest.mark.parametrize("step", ["audit", "charge_audit"])
+@rehearsed
+async def test_step_of_a_callback_does_not_replace_a_rejected_required_tool(chat, pauses, step):
+    async def audit(**_):
+        await current_saga().call(step, note, Job("audit"))
+
+    charge = saga_tool(work, name="charge", abort_on_rejection=False)
+    clerk = agent("clerk", ("charge", {"name": "rejected"}), tool=charge, after_tool_callback=audit)
+    result = await chat.start(chat.sequence(clerk, *[asking("b")] * pauses, required_tools=["charge"]), True)
+    assert (await chat.answer(0) if pauses else result) == ("compensated", "required tools did not succeed: charge")
+
+
+@pytest.mark.parametrize(
+    ("steps", "status"),
+    [
+        (["reserve_tea"], "committed"),
+        (["reserve_tea!", "log_decline"], "compensated"),
+        (["reserve_tea!", "reserve_log"], "compensated"),
+        (["reserve_price?"], "compensated"),
+    ],
+)
+@rehearsed
+async def test_required_tool_counts_in_a_session_of_an_earlier_release(chat, steps, status):
+    """Earlier releases recorded only which call received a step's result."""
+    order = chat.sequence(agent("clerk", ("reserve", {}), tool=own_tool("reserve", *steps)), asking("b"))
+    await chat.start(order, True)
+    order.required_tools = ["reserve"]
+    assert (await chat.answer(0))[0] == status
+
+
+@pytest.mark.parametrize("has_router", [False, True])
+@rehearsed
+async def test_deep_copy_runs_with_agents_of_its_own(chat, has_router):
+    agents = agent("clerk", "a"), Calling(name="own", step=work.method), Calling(name="other", step_name="other")
+    order = chat.sequence(*agents, asking("b"), after_commit=[stage("c")])
+    order.coordinator = chat.rehearsal.client
+    root = deepcopy(router(order) if has_router else order)
+    copied = root.find_agent("Pipeline")
+    assert all(next(iter(ancestors(each))) is copied for each in (*copied.sub_agents, *copied.after_commit))
+    await chat.start(root, True)
+    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "own", "own", "b", "c"])
+    assert len(order.sub_agents[0].model.calls) == 1
+
+
+@pytest.fixture
+def unchecked():
+    check_adk.cache_clear()
+    yield
+    check_adk.cache_clear()
+
+
+TEXTS = sorted({name for name, value in vars(_internals).items() if name.isupper() and name[0] != "_"})
+
+
+@pytest.mark.usefixtures("unchecked")
+@pytest.mark.parametrize("name", [each for each in TEXTS if each not in ("TYPE_CHECKING", "TASK_COMPLETED")])
+def test_self_check_covers_each_text(monkeypatch, name):
+    changed = {"PLACEHOLDER": re.compile(r"<(\w+)>"), "QUESTIONS": (*_internals.QUESTIONS[:2], "changed")}
+    monkeypatch.setattr(_internals, name, changed.get(name, "changed"))
+    with pytest.raises(AmendsError, match="fails its self-check"):
+        check_adk()
+
+
+@pytest.mark.usefixtures("unchecked")
+@pytest.mark.parametrize("name", ["_SingleTurnAgentTool", "_TaskAgentTool", "NodeInterruptedError"])
+@rehearsed
+async def test_renamed_class_is_refused_before_any_step(chat, request, name):
+    renamed = (vars(agent_tool) | vars(_errors))[name]
+    request.addfinalizer(lambda: setattr(renamed, "__name__", name))  # `monkeypatch` cannot restore a class's name.
+    renamed.__name__ = "Renamed"
+    with pytest.raises(AmendsError, match="fails its self-check"):
+        await chat.start(chat.sequence(stage("a")))
+    assert (effects, chat.values("saga_id")) == ([], [])
+
+
+@pytest.mark.usefixtures("unchecked")
+@pytest.mark.parametrize(("version", "warnings"), [("2.17.9", 0), ("2.170.0", 1)])
+@rehearsed
+async def test_untested_minor_version_warns_once_and_runs(chat, monkeypatch, caplog, version, warnings):
+    monkeypatch.setattr(google.adk, "__version__", version)
+    order = chat.sequence(stage("a"))
+    assert [await chat.start(order), await chat.start(order)] == [COMMITTED] * 2
+    assert [version in each.message for each in caplog.records if each.levelname != "INFO"] == [True] * warnings
+
+
+@pytest.mark.usefixtures("unchecked")
+@rehearsed
+async def test_event_loop_runs_during_the_self_check(chat, monkeypatch):
+    loop, has_run = asyncio.get_running_loop(), threading.Event()
+
+    async def probe():
+        loop.call_soon_threadsafe(has_run.set)
+        return {"the caller's loop runs": has_run.wait(30)}
+
+    monkeypatch.setattr(_self_check, "_probe", probe)
+    assert (await chat.start(chat.sequence(stage("a"))), has_run.is_set()) == (COMMITTED, True)
+
+
+@pytest.mark.slow
+def test_adapter_works_without_the_deprecated_agents():
+    code = """
+import sys
+sys.modules.update({f"google.adk.agents.{each}_agent": None for each in ("loop", "parallel", "sequential")})
+from amends.adk import SagaSequence, _internals, _self_check
+_self_check.check_adk()
+assert not _internals.is_loop(SagaSequence(name="order", coordinator="unset"))
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

@@ -1,0 +1,50 @@
+"""The same seed makes the same run, byte for byte, in every process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.unit]
+
+CHECKOUT = Path(__file__).resolve().parents[3]
+
+RUN = """\
+import sys
+from tests.sdk.testing.test_determinism import timeline
+print(timeline(int(sys.argv[1])))
+"""
+
+
+def timeline(seed: int) -> str:
+    """Run parallel sync handlers with jitter, generated IDs, a coordinator crash and duplicate calls."""
+    from amends.testing import run
+    from tests.sdk.testing.busy_run import busy
+
+    return run(busy, seed=seed)
+
+
+def in_a_process(seed: int, *, hash_seed: int) -> str:
+    """Repeat the run in a subprocess with a different set order."""
+    done = subprocess.run(
+        [sys.executable, "-c", RUN, str(seed)],
+        check=True,
+        capture_output=True,
+        text=True,
+        cwd=CHECKOUT,
+        env={**os.environ, "PYTHONHASHSEED": str(hash_seed)},
+        timeout=timedelta(seconds=60).total_seconds(),
+    )
+    return done.stdout.rstrip("\n")
+
+
+def test_the_same_seed_makes_the_same_run() -> None:
+    first = timeline(7)
+    assert first.count("reply") > 20
+    assert timeline(7) == first == in_a_process(7, hash_seed=1)
+    assert timeline(8) != first
