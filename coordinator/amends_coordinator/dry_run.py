@@ -32,7 +32,7 @@ from amends_coordinator.core.model.plan import (
     SleepPlan,
     UnreadableResponseError,
 )
-from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.entry import EntryChecks
@@ -175,7 +175,7 @@ class _DryRun:
         gaps = complete(parsed := parse(request), "request", sender=Sender.PYTHON, unknown=unknown)
         unknown |= {gap.path[0].name for gap in gaps if gap.need is not Need.RUN_VALIDATOR}
         if direction is ACTION and not step.HasField("for_each"):
-            state.saga = replace(state.saga, intents=(*state.saga.intents, intent))
+            state.saga = replace(state.saga, intents=IndexedIntents.of([*state.saga.intents, intent]))
             state.known |= {(name, each.name) for each in kind.fields if each.name not in unknown}
         return parsed.SerializePartialToString(deterministic=True), frozenset(unknown)
 

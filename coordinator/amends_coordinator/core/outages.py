@@ -91,7 +91,7 @@ def waits_only_for_calls(saga: Saga) -> bool:
     if saga.state is SagaState.COMPENSATING:
         return not _delays_older_steps(saga)
     if not saga.plan.has_timers:
-        return saga.client is None or not _has_pending_effect(IndexedIntents.of(saga.intents))
+        return saga.client is None or not _has_pending_effect(saga.intents)
     return _NEED_NO_ANSWER.isdisjoint(SagaView(saga).index.timers.lists)
 
 
@@ -105,7 +105,7 @@ def _has_pending_effect(intents: IndexedIntents) -> bool:
 
 
 def _delays_older_steps(saga: Saga) -> bool:
-    intents = IndexedIntents.of(saga.intents)
+    intents = saga.intents
     if _has_pending_effect(intents):
         return True  # an effect has a timeout
     if not 0 < len(intents.pending) < saga.compensations_owed:

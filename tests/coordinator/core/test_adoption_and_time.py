@@ -10,6 +10,7 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.effects import CallAction, CallCompensation
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, Started, Woken
 from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from tests.support.core.sagas import SECOND, at, pivot, read, retriable, retry, saga_of, step
 from tests.support.core.stories import answer, play
@@ -389,7 +390,9 @@ def test_retry_is_never_further_ahead_than_its_longest_delay():
     saga = decide(saga_of(step("reserve"), timeout_s=1_000_000), Started(at(0))).saga
     saga = decide(saga, AttemptEnded(at(1), "reserve", Direction.ACTION, 1, answer("UNAVAILABLE"))).saga
     for delay_s, attempt in ((8, 1), (86_400, 2)):
-        waiting = replace(saga, intents=(replace(saga.intents[0], next_attempt_time=at(2 + delay_s).now),))
+        waiting = replace(
+            saga, intents=IndexedIntents.of([replace(saga.intents[0], next_attempt_time=at(2 + delay_s).now)])
+        )
         assert decide(waiting, Adopted(at(2))).saga.intents[0].attempt == attempt
 
 

@@ -9,7 +9,7 @@ from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import CallAction, CallCompensation, Finish, WakeAt
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Started, Woken
 from amends_coordinator.core.model.ids import SagaId, StepName
-from amends_coordinator.core.model.saga import Saga, idempotency_key
+from amends_coordinator.core.model.saga import IndexedIntents, Saga, idempotency_key
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.core.transitions import (
     INTENT_TRANSITIONS,
@@ -136,7 +136,7 @@ def test_request_is_filled_in_everywhere() -> None:
 def test_decide_leaves_its_input_unchanged() -> None:
     """S11."""
     before = started(saga_of(step("reserve"), step("pay")))
-    kept = replace(before, intents=tuple(replace(intent) for intent in before.intents))
+    kept = replace(before, intents=IndexedIntents.of(replace(intent) for intent in before.intents))
     decision = decide(before, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
     decision = decision.with_announced([replace(decision.records.announced[0], request=b"request")])
     assert decision.saga != kept

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from amends.v1 import saga_pb2
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.grpc_api.mapping import definition_message, saga_summary
@@ -49,7 +50,7 @@ def test_corrupt_payload_is_shown_as_bytes() -> None:
     definition = compiled_errand()
     stored = failed_saga(definition)
     action, undo = stored.saga.intents
-    damaged = replace(stored.saga, intents=(replace(action, request=b"\xff\xff"), undo))
+    damaged = replace(stored.saga, intents=IndexedIntents.of([replace(action, request=b"\xff\xff"), undo]))
     message = saga_with_rows(replace(stored, saga=damaged), definition, ledger_name="staging")
     raw = BytesValue()
     assert message.intents[0].request.Unpack(raw)
@@ -81,7 +82,7 @@ def test_unbuilt_request_is_unset() -> None:
     definition = compiled_errand()
     stored = failed_saga(definition)
     parked = replace(stored.saga.intents[0], attempt=0, attempts=(), request=b"", response=None)
-    saga = replace(stored.saga, intents=(parked,))
+    saga = replace(stored.saga, intents=IndexedIntents.of([parked]))
     message = saga_with_rows(replace(stored, saga=saga), definition, ledger_name="default")
     assert not message.intents[0].HasField("request")
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, NodeId, StepName
-from amends_coordinator.core.model.saga import Attempt
+from amends_coordinator.core.model.saga import Attempt, IndexedIntents
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.telemetry import event_feed as feed
@@ -52,7 +52,9 @@ def saga() -> Saga:
     stored = failed_saga(compiled_errand())
     secret = SECRET.encode()
     intents = tuple(replace(each, request=secret, response=secret) for each in stored.saga.intents)
-    return replace(stored.saga, input=secret, output=secret, intents=intents, labels={"card": SECRET})
+    return replace(
+        stored.saga, input=secret, output=secret, intents=IndexedIntents.of(intents), labels={"card": SECRET}
+    )
 
 
 def attempt(number: int, outcome: Outcome | None, node: str = "n-1") -> Attempt:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from amends._connection.poller import hide_spurious_wakeups
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.telemetry.logs import LogTelemetry, configure
 from tests.support.api.samples import NOW, compiled_errand, failed_saga
@@ -33,7 +34,9 @@ def saga() -> Saga:
     stored = failed_saga(compiled_errand())
     secret = SECRET.encode()
     intents = tuple(replace(each, request=secret, response=secret) for each in stored.saga.intents)
-    return replace(stored.saga, input=secret, output=secret, intents=intents, labels={"card": SECRET})
+    return replace(
+        stored.saga, input=secret, output=secret, intents=IndexedIntents.of(intents), labels={"card": SECRET}
+    )
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from amends.v1 import saga_definition_pb2
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
+from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition
 from amends_coordinator.definitions.validation.registration import resolve
@@ -144,7 +144,7 @@ def failed_saga(definition: CompiledDefinition) -> StoredSaga:
         input=scenario_pb2.DoRequest(name="a", amount=7).SerializeToString(),
         labels={"shop": "one"},
         failure=Failure(step=StepName("do"), reason="NO", status_code="ABORTED", message="sorry", time=NOW),
-        intents=(action, undo),
+        intents=IndexedIntents.of([action, undo]),
         dead_letters=(
             DeadLetter(
                 id=DeadLetterId("s-1/do/compensation/1"),

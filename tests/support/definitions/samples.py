@@ -10,7 +10,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition
 from amends_coordinator.definitions.validation.registration import resolve
@@ -132,7 +132,7 @@ def saga(of: CompiledDefinition, given: bytes, *intents: Intent) -> Saga:
         id=SagaId("trip-1"),
         plan=of.plan,
         input=given,
-        intents=intents,
+        intents=IndexedIntents.of(intents),
         created_time=Instant(0),
         updated_time=Instant(0),
         progress_time=Instant(0),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, StepName
-from amends_coordinator.core.model.saga import DeadLetter, Failure, Saga
+from amends_coordinator.core.model.saga import DeadLetter, Failure, IndexedIntents, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState
 from amends_coordinator.ports.ledger import AuditEntry, Ledger, Write
 from tests.support.ledger.sagas import after, new, saga
@@ -52,7 +52,9 @@ def letter(
 def parked(saga_id: str, *letters: DeadLetter, code: str = "UNAVAILABLE") -> Saga:
     value = saga(saga_id)
     waiting = replace(value.intents[0], state=IntentState.PARKED, last_code=code, last_error="no answer")
-    return replace(value, intents=(waiting,), dead_letters=letters or (letter(saga_id),), due_time=None)
+    return replace(
+        value, intents=IndexedIntents.of([waiting]), dead_letters=letters or (letter(saga_id),), due_time=None
+    )
 
 
 async def put(ledger: Ledger, value: Saga) -> Saga:
@@ -71,4 +73,4 @@ def retried(value: Saga, *, time: Instant) -> Saga:
     """Return the saga after a retry: its call is due and its dead letters are closed."""
     again = replace(value.intents[0], state=IntentState.PENDING, next_attempt_time=time, updated_time=time)
     closed = tuple(replace(each, closed_time=time) for each in value.dead_letters)
-    return replace(value, intents=(again,), dead_letters=closed, due_time=time, updated_time=time)
+    return replace(value, intents=IndexedIntents.of([again]), dead_letters=closed, due_time=time, updated_time=time)

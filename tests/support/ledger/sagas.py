@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan, StoredDefinition
-from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
+from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
@@ -74,7 +74,7 @@ def saga(saga_id: str, *, time: Instant = START, due_time: Instant | None = None
         id=SagaId(saga_id),
         plan=plan_of(DEFINITION),
         input=b"\x00input",
-        intents=(intent("reserve", time=time),),
+        intents=IndexedIntents.of([intent("reserve", time=time)]),
         due_time=time if due_time is None else due_time,
         created_time=time,
         updated_time=time,
@@ -91,7 +91,10 @@ def advanced(value: Saga, step: str, *, time: Instant) -> Saga:
     """Return the saga after its last intent succeeded and the next one was added."""
     done = succeeded(value.intents[-1], time=time)
     return replace(
-        value, intents=(*value.intents[:-1], done, intent(step, time=time)), due_time=time, updated_time=time
+        value,
+        intents=IndexedIntents.of([*value.intents[:-1], done, intent(step, time=time)]),
+        due_time=time,
+        updated_time=time,
     )
 
 
@@ -151,7 +154,7 @@ def full(saga_id: str) -> Saga:
         abort_requested=True,
         unproven=True,
         format=2,
-        intents=(first, undo),
+        intents=IndexedIntents.of([first, undo]),
         dead_letters=letters,
         compensations_owed=2,
         due_time=None,

@@ -11,6 +11,7 @@ from amends_coordinator.core.commands import ChildReport, Command, ReportChildre
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.client import AddedStep, AddStep, ClientPlan, ClientSession, StepRole
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import FailurePolicy, StepKind
 from amends_coordinator.core.outages import waits_only_for_calls
 from amends_coordinator.engine.execution.quota_keys import pending_keys
@@ -101,7 +102,7 @@ def repaired(size, **options):
 
 def adopted(size):
     run = declared(fan_out(size), answer=undo_fails(REFUSED))
-    run.saga = replace(run.saga, intents=tuple(run.saga.intents), dead_letters=tuple(run.saga.dead_letters))
+    run.saga = replace(run.saga, intents=IndexedIntents.of(run.saga.intents), dead_letters=tuple(run.saga.dead_letters))
     run.apply(Adopted(run.now()))
     return run
 

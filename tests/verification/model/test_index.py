@@ -21,11 +21,11 @@ pytestmark = pytest.mark.model
 
 
 def loaded(saga):
-    return replace(saga, intents=tuple(saga.intents), dead_letters=tuple(saga.dead_letters))
+    return replace(saga, intents=IndexedIntents.of(saga.intents), dead_letters=tuple(saga.dead_letters))
 
 
 def contents(saga):
-    view, intents = SagaView(saga), IndexedIntents.of(saga.intents)
+    view, intents = SagaView(saga), saga.intents
     index, letters = view.index, view.dead_letters
     found = {
         "steps": (index.created, index.done, index.settled, index.idle),

@@ -10,7 +10,7 @@ from amends_coordinator.core.index.outages import OutageIndex
 from amends_coordinator.core.index.progress import SagaIndex
 from amends_coordinator.core.index.rollback import RollbackIndex
 from amends_coordinator.core.index.timelines import Timelines
-from amends_coordinator.core.model.saga import NO_LETTERS, IndexedDeadLetters, IndexedIntents
+from amends_coordinator.core.model.saga import NO_LETTERS, IndexedDeadLetters
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -34,7 +34,7 @@ class SagaView:
         self.saga = saga
         if saga.dead_letters:
             self.dead_letters = IndexedDeadLetters.of(saga.dead_letters)
-        stored = self._stored = IndexedIntents.of(saga.intents)
+        stored = self._stored = saga.intents
         self._changed: dict[IntentKey, Intent] = {}
         self._index: SagaIndex = stored.cached_index or SagaIndex(Timelines())
         self._unindexed = stored.unindexed.copy() if stored.cached_index else stored.by_key.with_changes({})

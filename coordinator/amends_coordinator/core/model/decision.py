@@ -18,7 +18,7 @@ from amends_coordinator.core.model.effects import (
     WakeAt,
 )
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga, key_of
+from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga, key_of
 from amends_coordinator.core.model.states import Direction
 
 
@@ -45,9 +45,7 @@ class Decision(Struct, frozen=True):
 
     def with_announced(self, announced: Sequence[Intent]) -> Decision:
         """Return a copy whose announced intents are replaced, in both the saga and the records."""
-        intents = IndexedIntents.of(self.saga.intents).updated(
-            dict(zip(map(key_of, announced), announced, strict=True))
-        )
+        intents = self.saga.intents.updated(dict(zip(map(key_of, announced), announced, strict=True)))
         changed = tuple(map(intents.by_key.__getitem__, map(key_of, self.records.intents)))
         records = replace(self.records, intents=changed, announced=tuple(announced))
         return Decision(replace(self.saga, intents=intents), records, self.effects, self.changed)
@@ -55,7 +53,7 @@ class Decision(Struct, frozen=True):
     def followed_by(self, second: Decision) -> Decision:
         """Merge in the decision that follows this one before it is written. `second` wins on conflicts."""
         keys = {intent.key: None for intent in (*self.records.intents, *second.records.intents)}
-        rows = IndexedIntents.of(second.saga.intents).by_key
+        rows = second.saga.intents.by_key
         announced = {intent.key: None for intent in (*self.records.announced, *second.records.announced)}
         reannounced = {intent.key for intent in second.records.announced}
         kept = tuple(effect for effect in self.effects if not _is_overruled(effect, rows, reannounced))
@@ -78,7 +76,7 @@ class Decision(Struct, frozen=True):
 
     def with_rows_of(self, earlier: Sequence[Decision]) -> Decision:
         """Put back what `without_rows` dropped from the earlier decisions of a chain."""
-        chain, rows = [each.records for each in (*earlier, self)], IndexedIntents.of(self.saga.intents).by_key
+        chain, rows = [each.records for each in (*earlier, self)], self.saga.intents.by_key
         keys = {intent.key: None for records in chain for intent in records.intents}
         letters = {letter.id: letter for records in chain for letter in records.dead_letters}
         parks = (effect for each in earlier for effect in each.effects if isinstance(effect, Park))

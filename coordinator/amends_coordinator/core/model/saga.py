@@ -262,10 +262,9 @@ class IndexedIntents(Rows[IntentKey, Intent]):
         self.unindexed: dict[IntentKey, Intent] = {}
 
     @staticmethod
-    def of(intents: Sequence[Intent]) -> IndexedIntents:
-        if type(intents) is IndexedIntents:
-            return intents
-        return _NO_INTENTS.updated({key_of(intent): intent for intent in intents}) if intents else _NO_INTENTS
+    def of(intents: Iterable[Intent]) -> IndexedIntents:
+        rows = {key_of(intent): intent for intent in intents}
+        return NO_INTENTS.updated(rows) if rows else NO_INTENTS
 
     def updated(
         self, changed: dict[IntentKey, Intent], index: object = None, unindexed: dict[IntentKey, Intent] = _NO_ROWS
@@ -330,7 +329,7 @@ class IndexedDeadLetters(Rows[DeadLetterId, DeadLetter]):
         return result
 
 
-_NO_INTENTS, NO_LETTERS = IndexedIntents(), IndexedDeadLetters()
+NO_INTENTS, NO_LETTERS = IndexedIntents(), IndexedDeadLetters()
 
 
 class Saga(Struct, frozen=True, kw_only=True, weakref=True):
@@ -350,7 +349,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     point_of_no_return_passed: bool = False
     abort_requested: bool = False
     unproven: bool = False
-    intents: Sequence[Intent] = ()
+    intents: IndexedIntents = NO_INTENTS
     dead_letters: Sequence[DeadLetter] = ()
     compensations_owed: int = 0
     due_time: Instant | None = None
@@ -368,12 +367,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     format: int = 1
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
-        if type(self.intents) is IndexedIntents:
-            return self.intents.by_key.find((step, direction))
-        for intent in self.intents:
-            if intent.step == step and intent.direction is direction:
-                return intent
-        return None
+        return self.intents.by_key.find((step, direction))
 
     def result_of(self, step: StepName) -> Intent | None:
         """Return a step's action once the saga has gone past it. In a rollback, no step has a result."""
@@ -397,10 +391,8 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
 
     @property
     def pending(self) -> Iterable[Intent]:
-        if type(self.intents) is IndexedIntents:
-            pending, rows = self.intents.pending, self.intents.by_key
-            return (rows[key] for key in sorted(pending, key=rows.position))
-        return [intent for intent in self.intents if intent.state is PENDING]
+        rows = self.intents.by_key
+        return (rows[key] for key in sorted(self.intents.pending, key=rows.position))
 
     @property
     def payloads(self) -> Payloads:
@@ -409,10 +401,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     @property
     def payload_bytes(self) -> int:
         """The size of the input, the output, and all requests and responses."""
-        intents = self.intents
-        if type(intents) is not IndexedIntents:  # saves a call
-            intents = IndexedIntents.of(intents)
-        size = len(self.input) + intents.payload_bytes
+        size = len(self.input) + self.intents.payload_bytes
         return size + len(self.output) if self.output else size
 
     @property

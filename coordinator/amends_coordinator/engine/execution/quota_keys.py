@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import FastStrEnum
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind, WaitReason
@@ -80,7 +79,7 @@ def pending_keys(
     saga: Saga, directory: Directory, saga_bytes: int, queued: Collection[IntentKey] = ()
 ) -> tuple[QuotaKey, ...]:
     """Return the keys of a saga's pending calls that are not queued. One call stands for all on its route."""
-    intents = IndexedIntents.of(saga.intents)
+    intents = saga.intents
     pending = {key: route for key, route in intents.pending.items() if key not in queued} if queued else intents.pending
     keys: tuple[QuotaKey, ...] = ()
     for each in dict(zip(pending.values(), pending, strict=True)).values():

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
+from amends_coordinator.core.model.saga import NO_INTENTS
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
@@ -396,7 +397,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             except UnreadableSagaError as error:
                 _log.error("saga unreadable", saga_id=stored.saga.id, error=str(error))
                 continue
-            summaries.append(replace(readable, saga=replace(readable.saga, intents=())))
+            summaries.append(replace(readable, saga=replace(readable.saga, intents=NO_INTENTS)))
         return summaries
 
 

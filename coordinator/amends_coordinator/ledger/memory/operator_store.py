@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import restore
 from amends_coordinator.core.abort import accept_abort
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
-from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, DeadLetter
+from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, DeadLetter, IndexedIntents
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged
@@ -219,7 +219,7 @@ def _merged_signal(saga: Saga, write: Write) -> Saga | None:
     if old is not None and (old.state not in ACCEPTS_SIGNAL or old.response is not None):
         return None
     intents[new.key] = replace(old or new, response=new.response, updated_time=new.updated_time)
-    return replace(saga, intents=tuple(intents.values()), due_time=write.saga.updated_time)
+    return replace(saga, intents=IndexedIntents.of(intents.values()), due_time=write.saga.updated_time)
 
 
 def _group_of_one(found: FoundLetter) -> LetterGroup:

@@ -13,7 +13,7 @@ from amends_coordinator.core.guards import may_have_been_sent
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import IndexedDeadLetters, IndexedIntents, Saga
+from amends_coordinator.core.model.saga import NO_INTENTS, IndexedDeadLetters, Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import (
     AuditEntry,
@@ -188,7 +188,7 @@ def purged(record: Record) -> StoredSaga:
         labels=MappingProxyType({}),
         baggage="",
         metadata=(),
-        intents=(),
+        intents=NO_INTENTS,
         failure=failure,
         dead_letters=letters,
     )
@@ -213,6 +213,6 @@ def merged(old: Saga, write: Write) -> Saga:
         tracestate=old.tracestate,
         baggage=old.baggage,
         metadata=old.metadata,
-        intents=IndexedIntents.of(old.intents).updated({intent.key: intent for intent in write.intents}),
+        intents=old.intents.updated({intent.key: intent for intent in write.intents}),
         dead_letters=IndexedDeadLetters.of(old.dead_letters).updated(write.dead_letters),
     )

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.core.model.saga import NO_INTENTS
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.mapping import saga_summary
@@ -35,7 +36,7 @@ def definition() -> CompiledDefinition:
 
 def shown_with(payload: bytes, definition: CompiledDefinition) -> Saga:
     stored = failed_saga(compiled_errand())
-    saga = replace(stored.saga, input=payload, output=None, plan=definition.plan, intents=(), dead_letters=())
+    saga = replace(stored.saga, input=payload, output=None, plan=definition.plan, intents=NO_INTENTS, dead_letters=())
     return show_as_bytes(saga_summary(replace(stored, saga=saga), definition), definition)
 
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.saga import NO_INTENTS, IndexedIntents
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger import (
     ClaimQuota,
@@ -80,7 +81,7 @@ async def test_simultaneous_nodes_start_and_claim_each_saga_once(rig):
 
 
 async def test_take_over_leaves_a_saga_with_a_call_in_flight(ledger, peer):
-    idle = replace(saga("idle"), intents=())
+    idle = replace(saga("idle"), intents=NO_INTENTS)
     await ledger.start(new(idle))
     await ledger.start(new(saga("busy")))
     assert (await peer.take_over("busy")).owner == NODE
@@ -166,7 +167,8 @@ async def test_draining_node_releases_only_its_due_sagas_without_a_call_in_fligh
 
     def idle(saga_id, due_time):
         return replace(
-            saga(saga_id, due_time=due_time), intents=(replace(intent("reserve"), next_attempt_time=due_time),)
+            saga(saga_id, due_time=due_time),
+            intents=IndexedIntents.of([replace(intent("reserve"), next_attempt_time=due_time)]),
         )
 
     await peer.start(new(idle("foreign", after(1)), owner=PEER))

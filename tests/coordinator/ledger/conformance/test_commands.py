@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
 from amends_coordinator.core.model.links import Links, Parent
-from amends_coordinator.core.model.saga import Attempt
+from amends_coordinator.core.model.saga import NO_INTENTS, Attempt, IndexedIntents
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql.read import dead_letters
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, Write, WriteRefusedError
@@ -211,13 +211,13 @@ async def test_incarnations_are_listed(rig: Rig) -> None:
 )
 async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, state, response, aborted, accepted):
     """S11."""
-    seen, row = replace(saga("order-1"), intents=()), parked("order-1").intents[0]
+    seen, row = replace(saga("order-1"), intents=NO_INTENTS), parked("order-1").intents[0]
     await ledger.start(new(seen))
     rows = () if state is None else (replace(row, state=state, response=response),)
-    newer = replace(seen, intents=rows, unproven=True, abort_requested=aborted)
+    newer = replace(seen, intents=IndexedIntents.of(rows), unproven=True, abort_requested=aborted)
     await ledger.append(Write(saga=newer, seen_version=1, intents=rows))
     signal = (replace(row, state=IntentState.QUEUED, response=b"yes"),)
-    stale = Write(saga=replace(seen, intents=signal), seen_version=1, intents=signal, is_signal=True)
+    stale = Write(saga=replace(seen, intents=IndexedIntents.of(signal)), seen_version=1, intents=signal, is_signal=True)
     with nullcontext() if accepted else pytest.raises(SupersededError):
         assert await ledger.append_command(stale, entry("order-1")) == 3
     found = (await ledger.load(SAGA)).saga
@@ -233,7 +233,9 @@ async def test_report_of_a_child_is_stored_without_an_audit_entry(ledger: Ledger
     changed = retried(value, time=after(9))
     *others, call = changed.intents
     call = replace(call, attempts=(Attempt(number=1, node=NODE, start_time=after(9), child_id=SagaId("order-1~a")),))
-    changed = replace(changed, intents=(*others, call), links=Links(parent=link, reported="why", notified=1))
+    changed = replace(
+        changed, intents=IndexedIntents.of([*others, call]), links=Links(parent=link, reported="why", notified=1)
+    )
     assert await ledger.append_command(write(changed, 2), None) == 3
     assert await ledger.load(SAGA) == stored(changed, 3)
     assert (await ledger.list_audit_entries(SAGA, limit=10, before=None)).entries == ()

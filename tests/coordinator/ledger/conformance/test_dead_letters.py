@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger import Ledger, LetterFilter
 from tests.support.ledger.commands import entry, letter, parked, put, retried, write
@@ -71,7 +72,10 @@ async def test_dead_letters_are_filtered_and_grouped(ledger: Ledger) -> None:
 async def test_filters_and_groups_by_participant_step_and_definition(ledger: Ledger) -> None:
     for number, (step, participant) in enumerate([("ship.0", "post"), ("ship.1", "post"), ("shipping", "")]):
         found = parked(f"order-{number}", replace(letter(f"order-{number}"), step=step))
-        await put(ledger, replace(found, intents=(replace(found.intents[0], step=step, participant=participant),)))
+        await put(
+            ledger,
+            replace(found, intents=IndexedIntents.of([replace(found.intents[0], step=step, participant=participant)])),
+        )
     assert [each.count for each in await ledger.group_dead_letters(LetterFilter())] == [3]
     groups = await ledger.group_dead_letters(LetterFilter(), detailed=True)
     assert [(each.participant, each.step, each.definition_name, each.count) for each in groups] == [

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import DeadLetter, Saga
+from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, IntentState, SagaState
 from amends_coordinator.ledger.sql.read import index_scans, listing
 from amends_coordinator.ports.ledger import Ledger
@@ -133,7 +133,7 @@ def made(number: int) -> tuple[Saga, Saga, tuple[str, ...]]:
     stands = replace(
         began,
         state=state,
-        intents=(succeeded(began.intents[0], time=written),),
+        intents=IndexedIntents.of([succeeded(began.intents[0], time=written)]),
         due_time=None if state.ended and number % 10 != 3 else written,
         updated_time=written,
         progress_time=Instant(began.created_time + 3 * (number % 50)),
@@ -212,7 +212,7 @@ async def test_progress_of_a_child_counts_for_the_parent_that_only_waits(
     child = replace(intent("kid"), method="saga:kid", state=IntentState.WAITING)
     signal = replace(intent("nod"), method="", state=IntentState.WAITING, next_attempt_time=after(900))
     own = {"busy": (), "busy~kid": (), "stuck": (), "calls": (intent("pay"),), "waits": (signal,)}
-    sagas = [replace(saga(name), intents=(child, *others)) for name, others in own.items()]
+    sagas = [replace(saga(name), intents=IndexedIntents.of([child, *others])) for name, others in own.items()]
     sagas += [saga("stuck~kid"), saga("detaches")]
     busy = ("busy~kid~kid", "calls~kid", "waits~kid", "detaches~kid", "stuck2")
     for each in (*sagas, *(saga(name, time=after(600)) for name in busy)):

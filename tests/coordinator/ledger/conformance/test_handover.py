@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql import handover
 from amends_coordinator.ports.ledger import ClaimQuota, SupersededError
@@ -21,7 +22,7 @@ HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, from_column("shop")
 
 def unloaded(saga_id, due_time=LATER, **changes):
     waiting = replace(intent("reserve"), **{"next_attempt_time": due_time} | changes)
-    return replace(saga(saga_id), intents=(waiting,), due_time=due_time)
+    return replace(saga(saga_id), intents=IndexedIntents.of([waiting]), due_time=due_time)
 
 
 async def claim(ledger, now, **options):

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant, SagaId
+from amends_coordinator.core.model.saga import NO_INTENTS
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter
@@ -70,5 +71,5 @@ async def test_listed_saga_omits_only_intents(ledger: Ledger) -> None:
     await ledger.start(new(begun))
     await ledger.append(replace(write(everything, 1), dead_letters=everything.dead_letters))
     page = await ledger.list_sagas(ALL, limit=4, before=None)
-    assert page.sagas == (stored(replace(everything, intents=()), 2),)
+    assert page.sagas == (stored(replace(everything, intents=NO_INTENTS), 2),)
     assert page.sagas[0].saga.attention_required

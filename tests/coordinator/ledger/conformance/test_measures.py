@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import Ledger
 from tests.support.ledger.commands import cause, letter, parked, put
@@ -55,10 +56,10 @@ async def test_oldest_stalled_time_covers_only_retried_calls(ledger: Ledger) -> 
         "effect": replace(first, method="", attempt=2),
     }
     for name, each in intents.items():
-        await ledger.start(new(replace(saga(name), intents=(each,))))
+        await ledger.start(new(replace(saga(name), intents=IndexedIntents.of([each]))))
     assert (await ledger.measure(after(10))).oldest_stalled_time is None
     for time, each in ((7, backoff), (5, replace(first, attempt=2))):
-        await ledger.start(new(replace(saga(f"retried-{time}", time=after(time)), intents=(each,))))
+        await ledger.start(new(replace(saga(f"retried-{time}", time=after(time)), intents=IndexedIntents.of([each]))))
         assert (await ledger.measure(after(10))).oldest_stalled_time == after(time)
 
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
-from amends_coordinator.core.model.saga import Failure, Saga
+from amends_coordinator.core.model.saga import NO_INTENTS, Failure, IndexedIntents, Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import InputHash, Ledger, NodeFencedError, StoredSaga
 from tests.support.ledger.rigs import Rig, opened
@@ -29,7 +29,7 @@ def ended(saga_id: str, *, time: Instant, state: SagaState = SagaState.COMMITTED
         baggage="tenant=acme",
         metadata=(("x-tenant", "acme"),),
         output=b"\x00output",
-        intents=(succeeded(begun.intents[0], time=time),),
+        intents=IndexedIntents.of([succeeded(begun.intents[0], time=time)]),
         due_time=None,
         updated_time=time,
         ended_time=time,
@@ -75,7 +75,7 @@ async def test_purged_saga_keeps_its_row(rig: Rig) -> None:
         metadata=(),
         output=None,
         labels=MappingProxyType({}),
-        intents=(),
+        intents=NO_INTENTS,
         failure=replace(failure, message="", metadata=()),
         dead_letters=tuple(replace(letter, last_error="") for letter in settled),
     )

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import item_name
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger import claims
 from amends_coordinator.ledger.sql.write import decision_queue, tasks
@@ -18,8 +19,8 @@ pytestmark = pytest.mark.conformance
 
 SHAPES = {
     "input": {"input": b"x" * 80_000},
-    "response": {"intents": (replace(intent("reserve"), response=b"x" * 80_000),)},
-    "rows": {"intents": tuple(intent(item_name("reserve", number)) for number in range(60))},
+    "response": {"intents": IndexedIntents.of([replace(intent("reserve"), response=b"x" * 80_000)])},
+    "rows": {"intents": IndexedIntents.of(intent(item_name("reserve", number)) for number in range(60))},
 }
 LARGE = [f"large-{number}" for number in range(5)]
 

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.ports.ledger import Ledger, Started, WriteRefusedError
 from tests.support.ledger.sagas import advanced, after, intent, new, saga, stored, write
 
@@ -35,7 +36,7 @@ async def test_an_id_that_exists_is_not_started_again(ledger: Ledger) -> None:
     await ledger.start(new(value))
     changed = advanced(value, "authorize", time=after(1))
     await ledger.append(write(changed, 1))
-    other = replace(saga("order-1", time=after(5)), input=b"other", intents=(intent("pay"),))
+    other = replace(saga("order-1", time=after(5)), input=b"other", intents=IndexedIntents.of([intent("pay")]))
     assert await ledger.start(new(other, request="request-2")) == Started(started=False, stored=stored(changed, 2))
     assert await ledger.load(SAGA) == stored(changed, 2)
 
@@ -54,7 +55,7 @@ async def test_resent_start_is_still_the_starter(ledger: Ledger) -> None:
 async def test_two_starts_with_one_id_at_once(ledger: Ledger) -> None:
     """S9: one start wins, and only its intents are stored."""
     one = saga("order-1")
-    other = replace(saga("order-1"), input=b"other", intents=(intent("pay"), intent("pray")))
+    other = replace(saga("order-1"), input=b"other", intents=IndexedIntents.of([intent("pay"), intent("pray")]))
     results = await asyncio.gather(
         ledger.start(new(one)),
         ledger.start(new(other, request="request-2")),

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, WriteRefusedError
 from tests.support.ledger.rigs import Rig, opened
@@ -59,8 +60,12 @@ async def test_every_field_survives(ledger: Ledger) -> None:
 async def test_only_listed_rows_change(ledger: Ledger) -> None:
     value = saga("order-1")
     await ledger.start(new(value))
-    announced = replace(value, intents=(*value.intents, intent("authorize")))
-    forged = replace(announced, input=b"other", intents=(replace(value.intents[0], attempt=99), announced.intents[1]))
+    announced = replace(value, intents=IndexedIntents.of([*value.intents, intent("authorize")]))
+    forged = replace(
+        announced,
+        input=b"other",
+        intents=IndexedIntents.of([replace(value.intents[0], attempt=99), announced.intents[1]]),
+    )
     await ledger.append(replace(write(forged, 1), intents=announced.intents[1:]))
     assert await ledger.load(SAGA) == stored(announced, 2)
 
@@ -154,7 +159,7 @@ async def test_one_nul_among_64_sagas(ledger: Ledger) -> None:
     await asyncio.gather(*(ledger.start(new(value)) for value in values))
     decisions = [write(advanced(value, "authorize", time=after(1)), 1) for value in values]
     bad = replace(decisions[9].intents[0], last_error="before\0after \ud800 end")
-    changed = replace(decisions[9].saga, intents=(bad, decisions[9].intents[1]))
+    changed = replace(decisions[9].saga, intents=IndexedIntents.of([bad, decisions[9].intents[1]]))
     decisions[9] = write(changed, 1)
     assert await asyncio.gather(*(ledger.append(decision) for decision in decisions)) == [2] * 64
     found = await ledger.load(SagaId("order-9"))

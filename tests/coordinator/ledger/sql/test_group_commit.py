@@ -12,7 +12,7 @@ from typing import Any
 import pytest_asyncio
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.saga import IndexedIntents, Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.write.writer import EARLY_FLUSH_COUNT
@@ -32,7 +32,11 @@ async def ledger(tmp_path: Path) -> AsyncIterator[SqlLedger]:
 def committed(value: Saga) -> Saga:
     last = succeeded(value.intents[-1], time=after(9))
     return replace(
-        value, state=SagaState.COMMITTED, intents=(*value.intents[:-1], last), due_time=None, ended_time=after(9)
+        value,
+        state=SagaState.COMMITTED,
+        intents=IndexedIntents.of([*value.intents[:-1], last]),
+        due_time=None,
+        ended_time=after(9),
     )
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.client import ClientSession
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.links import Links
-from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.saga import NO_INTENTS, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.ledger.sql import encode, schema
 from amends_coordinator.ledger.sql.instants import optional_text
@@ -88,7 +88,7 @@ def test_partial_intent_update_loses_no_change(name: str) -> None:
     """S1, S11: a partial update is used only if the other columns are unchanged."""
     before = saga("order-1")
     change: dict[str, Any] = {name: getattr(CHANGED_INTENT, name)}  # Any: each field has a type of its own
-    later = replace(before, intents=(replace(before.intents[0], **change),))
+    later = replace(before, intents=IndexedIntents.of([replace(before.intents[0], **change)]))
     written_ones = {*encode.INTENT_KEY, *encode.INTENT_CHANGES}  # the others stay as they were announced
     wanted = {column: cell for column, cell in whole_row(later).items() if column in written_ones}
     differing = {column for column, cell in wanted.items() if cell != whole_row(before)[column]}
@@ -103,8 +103,8 @@ def test_partial_intent_update_loses_no_change(name: str) -> None:
 def test_new_intent_constants_match_its_values(name: str | None) -> None:
     """S1: a new intent uses the constants only if they are correct."""
     change: dict[str, Any] = {} if name is None else {name: getattr(CHANGED_INTENT, name)}  # Any: as above
-    value = replace(saga("order-1"), intents=(replace(intent("reserve"), **change),))
-    kind, row = intent_row(value, replace(value, intents=()))
+    value = replace(saga("order-1"), intents=IndexedIntents.of([replace(intent("reserve"), **change)]))
+    kind, row = intent_row(value, replace(value, intents=NO_INTENTS))
     assert name is not None or kind is encode.ANNOUNCED
     with closing(sqlite3.connect(":memory:")) as database:
         constants = {column: database.execute(f"SELECT {sql}").fetchone()[0] for column, sql in kind.constants.items()}
@@ -120,7 +120,7 @@ def test_cached_payload_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(last_writes, "LAST_WRITES_BYTES", 10)
     last = LastWrites()
     first, second, large = (
-        queued(write(replace(saga(f"order-{n}"), input=b"x" * n, intents=()), 1)) for n in (4, 6, 11)
+        queued(write(replace(saga(f"order-{n}"), input=b"x" * n, intents=NO_INTENTS), 1)) for n in (4, 6, 11)
     )
     last.sent([first, second], "batch-1")
     assert last.was_sent(first, "batch-1")

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
-from amends_coordinator.core.model.saga import Failure, Saga
+from amends_coordinator.core.model.saga import Failure, IndexedIntents, Saga
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.postgresql.arrays import ColumnStatement
 from amends_coordinator.ports.ledger import (
@@ -158,7 +158,7 @@ async def test_invalid_data_fails_only_its_decision(postgres_ledger: str) -> Non
         50: (replace(first, attempt=2**40),),  # more than another column holds
     }
     for number, intents in bad.items():
-        changed = replace(decisions[number].saga, intents=intents[:1])
+        changed = replace(decisions[number].saga, intents=IndexedIntents.of(intents[:1]))
         decisions[number] = Write(saga=changed, seen_version=1, intents=intents)
     results = await asyncio.gather(*(ledger.append(decision) for decision in decisions), return_exceptions=True)
     refused = {number: result for number, result in enumerate(results) if result != 2}
@@ -179,7 +179,7 @@ async def test_nul_in_a_payload_and_in_text(postgres_ledger: str) -> None:
     values = await started(ledger, 64)
     decisions = [write(advanced(value, "authorize", time=after(1)), 1) for value in values]
     odd = replace(decisions[5].intents[0], response=b"\0\xff\0", last_error="a\0b\ud800c", last_code="\0")
-    decisions[5] = write(replace(decisions[5].saga, intents=(odd, decisions[5].intents[1])), 1)
+    decisions[5] = write(replace(decisions[5].saga, intents=IndexedIntents.of([odd, decisions[5].intents[1]])), 1)
     assert await asyncio.gather(*(ledger.append(decision) for decision in decisions)) == [2] * 64
     found = await ledger.load(SagaId("order-5"))
     assert found is not None

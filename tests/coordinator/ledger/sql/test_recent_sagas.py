@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.ledger.sql import decode
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from tests.support.ledger.commands import cause, entry, put, write
@@ -23,7 +24,7 @@ def decoded(monkeypatch):
 def with_done_items(count):
     items = (intent(f"reserve.{index}") for index in range(40))
     intents = tuple(succeeded(each, time=after(1)) if at < count else each for at, each in enumerate(items))
-    return replace(saga("s"), intents=(*saga("s").intents, *intents), updated_time=after(count))
+    return replace(saga("s"), intents=IndexedIntents.of([*saga("s").intents, *intents]), updated_time=after(count))
 
 
 async def test_commands_and_decisions_need_no_read_of_all_intents(tmp_path, decoded):

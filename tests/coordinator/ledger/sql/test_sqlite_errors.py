@@ -16,6 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import (
@@ -191,7 +192,9 @@ async def test_invalid_data_fails_only_its_decision(tmp_path: Path) -> None:
     not_a_year = replace(decisions[50].saga, updated_time=after(10**18))
     decisions[50] = replace(decisions[50], saga=not_a_year)
     foreign = replace(decisions[60].intents[0], step=cast("StepName", None))
-    decisions[60] = Write(saga=replace(decisions[60].saga, intents=(foreign,)), seen_version=1, intents=(foreign,))
+    decisions[60] = Write(
+        saga=replace(decisions[60].saga, intents=IndexedIntents.of([foreign])), seen_version=1, intents=(foreign,)
+    )
     results = await asyncio.gather(*(ledger.append(decision) for decision in decisions), return_exceptions=True)
     for number in (60, 50, 40):
         refused = results.pop(number)

@@ -14,7 +14,7 @@ from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import Plan, StepPlan
-from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
+from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
@@ -154,7 +154,7 @@ def saga_from(key: SagaKey, plan: Plan) -> Saga:
         point_of_no_return_passed=key.point_of_no_return_passed,
         abort_requested=key.abort_requested,
         unproven=key.unproven,
-        intents=tuple(_intent_from(intent, plan.by_name[intent.step]) for intent in key.intents),
+        intents=IndexedIntents.of(_intent_from(intent, plan.by_name[intent.step]) for intent in key.intents),
         dead_letters=tuple(_letter_from(number, letter) for number, letter in enumerate(key.letters, start=1)),
         compensations_owed=key.owed,
         due_time=None if key.due is None else Instant(key.due),

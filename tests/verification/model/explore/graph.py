@@ -20,7 +20,7 @@ from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import IgnoreLateAnswer
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
 from amends_coordinator.core.model.ids import Instant, SagaId, declared_name
-from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.verification.model.answers import OK
@@ -168,7 +168,7 @@ class Graph:
                 else each
                 for each in saga.intents
             )
-            self._marked[number, steps] = self._number(replace(saga, intents=intents), 0)
+            self._marked[number, steps] = self._number(replace(saga, intents=IndexedIntents.of(intents)), 0)
         return self._marked[number, steps]
 
     def restored(self, number: int) -> tuple[Edge, ...]:
@@ -324,7 +324,7 @@ class Graph:
         if any(i.waiting and i.next_attempt_time > event.at.now + LONG_US for i in decision.saga.intents):
             self.broken.append(("L1: a retry waits for a time of the old clock", label))
         # Only the ends of attempts and the timers are ahead, and later writes have hidden that.
-        event, ahead = Adopted(NOW), replace(saga, intents=tuple(map(_ended_ahead, saga.intents)))
+        event, ahead = Adopted(NOW), replace(saga, intents=IndexedIntents.of(map(_ended_ahead, saga.intents)))
         for intent in decide(ahead, event).saga.intents:
             times = [intent.next_attempt_time]
             if intent.state in OPEN_STATES and intent.attempts:
